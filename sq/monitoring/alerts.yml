@@ -418,6 +418,13 @@ groups:
         annotations:
           summary: The copy of a partition has stopped; sq mirror status has the remedy
           runbook: sq/docs/runbooks.md#sqmirrorfailed
+      - alert: SqMirrorFenced
+        expr: sq_mirror_fenced_topics > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: A switch is unfinished, and its topics are read-only; run it again, or cancel it
+          runbook: sq/docs/runbooks.md#sqmirrorfenced
       - alert: SqMirrorIncomplete
         expr: sq_mirror_failing + sq_mirror_skipped_topics > 0
         for: 10m

@@ -62,6 +62,7 @@ tests:
       - {series: 'sq_mirror_skipped_topics', values: 0x30}
       - {series: 'sq_mirror_missed_records_total', values: 4x30}
       - {series: 'sq_mirror_source_grew_topics', values: 0x30}
+      - {series: 'sq_mirror_fenced_topics', values: 0x29 1}
       - {series: 'sq_limited_connections_total{reason="displaced"}', values: 0x27 5x2}
       - {series: 'sq_limited_connections_total{reason="rate"}', values: 0+5x30}
       - {series: 'sq_oauth_keys_failing', values: 0x27 1x2}
@@ -143,6 +144,7 @@ tests:
       - {series: 'sq_mirror_skipped_topics', values: 1x30}
       - {series: 'sq_mirror_missed_records_total', values: 0+1x30}
       - {series: 'sq_mirror_source_grew_topics', values: 1x30}
+      - {series: 'sq_mirror_fenced_topics', values: 1x30}
       - {series: 'sq_limited_connections_total{reason="displaced"}', values: 0+5x30}
       - {series: 'sq_oauth_keys_failing', values: 1x30}
       - {series: 'sq_oauth_keys', values: 0x30}
@@ -218,6 +220,7 @@ tests:
           - {labels: '{alertname="SqTaskStopped"}', value: 1}
           - {labels: '{alertname="SqMirrorBehind"}', value: 1}
           - {labels: '{alertname="SqMirrorFailed"}', value: 1}
+          - {labels: '{alertname="SqMirrorFenced"}', value: 1}
           - {labels: '{alertname="SqMirrorIncomplete"}', value: 1}
           - {labels: '{alertname="SqMirrorMissedRecords"}', value: 1}
           - {labels: '{alertname="SqMirrorSourceGrew"}', value: 1}

@@ -277,7 +277,8 @@ impl Broker {
         tasks.add(compactor);
         let txns = TransactionCoordinator::start(&topics, &coordinator, transaction);
         let tiering = Tiering::start(&topics, &coordinator, &txns, &clock, &decoding, tasks);
-        let mirrors = mirror::start(&topics, &coordinator, network, &clock, &cluster_id, tasks);
+        let both = (&coordinator, &txns);
+        let mirrors = mirror::start(&topics, both, network, &clock, &cluster_id, tasks);
         let (fetch_memory, coverage) = (Budget::new(limits.fetch_memory_bytes), Arc::default());
         security.add_acceptors(peer_tls);
         let fetchers = Fetchers::new(settings.fetch_session_bytes / 2);

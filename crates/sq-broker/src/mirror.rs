@@ -1,6 +1,6 @@
 //! Connects [`sq_mirror`] to the broker's topics, groups and peers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, Weak};
 
@@ -9,21 +9,24 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use sq_config::ConfigEdit;
 use sq_coordinator::group::{CopiedOffsets, GroupOffsets, LocalGroup, PromotedLogs};
-use sq_meta::{BrokerId, Operation, Outcome, PartitionId, TopicId};
-use sq_mirror::{Host, Log, Mirrors, NewTopic, Query, Shards};
+use sq_meta::{BrokerId, Feature, Operation, Outcome, PartitionId, TopicId};
+use sq_mirror::{GroupFilter, Host, Log, Mirrors, NewTopic, Query, Shards};
 use sq_protocol::ResponseError;
 use sq_replication::peer::Lane;
 use sq_replication::{Codec, Service};
 use sq_sim::{Clock, Network};
+use sq_storage::TopicName;
+use uuid::Uuid;
 
 use crate::background::BackgroundTasks;
-use crate::coordinator::{GroupCoordinator, shard_index};
+use crate::coordinator::{GroupCoordinator, TransactionCoordinator, shard_index};
 use crate::topics::{AlterError, Alteration, Topic, Topics};
 
 /// Weak, so that a mirror's tasks do not keep the data directory locked.
 struct BrokerHost {
     topics: Weak<Topics>,
     groups: Weak<GroupCoordinator>,
+    transactions: Weak<TransactionCoordinator>,
     network: Arc<dyn Network>,
     clock: Arc<dyn Clock>,
     cluster_id: String,
@@ -48,7 +51,7 @@ fn encode(query: &Query) -> Bytes {
 
 pub(crate) fn start(
     topics: &Arc<Topics>,
-    groups: &Arc<GroupCoordinator>,
+    (groups, transactions): (&Arc<GroupCoordinator>, &Arc<TransactionCoordinator>),
     network: Arc<dyn Network>,
     clock: &Arc<dyn Clock>,
     cluster_id: &str,
@@ -57,6 +60,7 @@ pub(crate) fn start(
     let host = BrokerHost {
         topics: Arc::downgrade(topics),
         groups: Arc::downgrade(groups),
+        transactions: Arc::downgrade(transactions),
         network,
         clock: Arc::clone(clock),
         cluster_id: cluster_id.to_owned(),
@@ -130,6 +134,23 @@ impl Host for BrokerHost {
         })
     }
 
+    fn await_committed(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { Ok(self.topics()?.metadata().await_committed().await?) })
+    }
+
+    fn require(&self, what: &'static str, feature: Feature) -> Result<()> {
+        Ok(self.topics()?.metadata().require(what, feature)?)
+    }
+
+    fn super_users(&self) -> Option<Vec<String>> {
+        let topics = self.topics.upgrade()?;
+        let security = &topics.dynamic.started().security;
+        let bootstrap = security.bootstrap_password.iter();
+        let bootstrap = bootstrap.map(|_| format!("User:{}", security.bootstrap_user));
+        let all = security.super_users.iter().cloned().chain(bootstrap);
+        security.authorization.then(|| all.collect())
+    }
+
     fn propose(&self, operation: Operation) -> BoxFuture<'_, Result<Outcome>> {
         Box::pin(async move { Ok(self.topics()?.commit(operation).await?) })
     }
@@ -158,8 +179,54 @@ impl Host for BrokerHost {
         Some(Log(partition.clone()))
     }
 
+    fn is_visible(&self, topic: TopicId) -> bool {
+        self.topic(topic).is_some_and(|t| t.is_visible())
+    }
+
     fn is_mirrored(&self, topic: TopicId) -> bool {
         self.topic(topic).is_some_and(|t| t.mirror.is_some())
+    }
+
+    fn has_no_writes(&self, topic: TopicId) -> bool {
+        self.topics
+            .upgrade()
+            .is_some_and(|t| t.has_no_writes(topic))
+    }
+
+    fn may_rename(&self, from: &TopicName, to: &TopicName) -> bool {
+        let topics = self.topics.upgrade();
+        topics.is_some_and(|t| t.check_free(to).is_ok() && !t.allows_more(from, to))
+    }
+
+    fn rename(&self, topic: TopicId, name: TopicName, by: Operation) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { self.topics()?.rename(topic, name, by).await })
+    }
+
+    fn abort_transactions(&self, topics: Arc<BTreeSet<Uuid>>) -> BoxFuture<'_, Result<Shards>> {
+        Box::pin(async move {
+            let transactions = self.transactions.upgrade().context(STOPPING)?;
+            let (count, led) = transactions.led_shards();
+            let abort = |shard: &u32| transactions.abort_in(*shard, Arc::clone(&topics));
+            let mut done = join_all(led.iter().map(abort)).await.into_iter();
+            let led = led.into_iter().filter(|_| done.next() == Some(true));
+            let led = led.collect();
+            Ok(Shards { count, led })
+        })
+    }
+
+    fn hand_over_offsets(
+        &self,
+        shard: u32,
+        topics: Arc<BTreeSet<Uuid>>,
+        selects: GroupFilter,
+    ) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let groups = self.groups()?;
+            let handed_over = groups.run_synced(shard, move |all, cx| {
+                all.hand_over_offsets(cx, &topics, &*selects);
+            });
+            handed_over.await.map_err(group_error)
+        })
     }
 
     fn delete_retention_ms(&self, topic: TopicId) -> Option<u64> {

@@ -4,7 +4,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use clap::{Args, ValueEnum};
+use clap::{Args, FromArgMatches, ValueEnum};
 pub use sq_client::TopicError;
 pub(super) use sq_client::request::{text, topic_name};
 use sq_client::{ClientError, Config, ConfigSource, Dialer, request};
@@ -44,6 +44,12 @@ pub struct Broker {
 }
 
 impl Broker {
+    /// As if a command had only `--profile`.
+    pub(super) fn of_profile(name: &str) -> Result<Self, clap::Error> {
+        let command = Self::augment_args(clap::Command::new("sq"));
+        Self::from_arg_matches(&command.try_get_matches_from(["sq", "--profile", name])?)
+    }
+
     pub fn context(&self) -> Context {
         self.context.clone()
     }

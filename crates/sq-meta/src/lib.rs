@@ -141,12 +141,13 @@ pub use state::levels::{AUTOMATIC_LEVEL, Feature, RELEASED_LEVEL, RELEASED_VERSI
 pub use state::lineage::{Lineage, Recovery};
 pub use state::losses::Loss;
 pub use state::mirror::{
-    CopyFailure, CopyReport, Mirror, MirrorChange, MirrorConfig, MirrorPhase, MirroredTopic,
-    Promotion, PromotionRequest,
+    CopyFailure, CopyReport, FailureKind, Mirror, MirrorChange, MirrorConfig, MirrorPhase,
+    MirroredTopic, Promotion, PromotionRequest,
 };
 pub use state::mirror_evidence::{
     Evidence, EvidenceChange, Finding, PartitionEvidence, TopicEvidence,
 };
+pub use state::mirror_switch::{Diverged, SwitchChange};
 pub use state::operation::Operation;
 pub use state::operation::{MAX_BATCH_DEPTH, ProposalId};
 pub use state::outcome::{Outcome, Rejection};

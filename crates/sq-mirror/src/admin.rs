@@ -1,27 +1,21 @@
 //! The operator's commands, except for promotions.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
-use std::sync::Arc;
-
 use anyhow::{Context as _, Result, bail, ensure};
 use futures_util::future::BoxFuture;
-use sq_meta::{EvidenceChange, Mirror, MirrorChange, MirrorConfig, MirrorPhase, TopicEvidence};
+use sq_meta::{Feature, Mirror, MirrorChange, MirrorConfig, MirrorPhase, SwitchChange};
 use sq_protocol::admin::cluster::ClusterAdminResponse;
 use sq_protocol::admin::command::Command;
 use sq_protocol::admin::failure::Failure;
 use sq_protocol::admin::mirror::{
     Found, MirrorAction, MirrorCommand, MirrorOptions, mirror_command as action, mirrors_command,
 };
-use sq_storage::TopicName;
 
 use crate::context::{Context, some_of};
 use crate::filter::Filter;
-use crate::peers::{self, Query};
 use crate::service::Mirrors;
-use crate::source::{EARLIEST, Source};
-use crate::topics::{self, Survey};
-use crate::{groups, promotion};
+use crate::setup::{begin, check_brokers, check_source, require_topics, with_options};
+use crate::source::Source;
+use crate::{access, peers, promotion, switch, topics};
 
 /// Each is a label in the metrics, and has connections of its own.
 const MAX_MIRRORS: usize = 100;
@@ -35,15 +29,25 @@ impl Mirrors {
 
     async fn run_command(&self, command: MirrorCommand) -> Result<ClusterAdminResponse> {
         self.env.host.catch_up().await;
-        let MirrorCommand::Named(name, action) = command else {
-            let mut all = Vec::new();
-            for name in self.names() {
-                let mut status = self.status(&name).await?;
-                status.topics.iter_mut().for_each(|t| t.partitions.clear());
-                all.push(status);
+        match command {
+            MirrorCommand::List => {
+                let mut all = Vec::new();
+                for name in self.names() {
+                    let mut status = self.status(&name).await?;
+                    status.topics.iter_mut().for_each(|t| t.partitions.clear());
+                    all.push(status);
+                }
+                Ok(mirrors_command::List::reply(all))
             }
-            return Ok(mirrors_command::List::reply(all));
-        };
+            MirrorCommand::ExportAccess => {
+                let export = access::export(&self.env).await;
+                export.map(mirrors_command::ExportAccess::reply)
+            }
+            MirrorCommand::Named(name, action) => self.run_action(name, action).await,
+        }
+    }
+
+    async fn run_action(&self, name: String, action: MirrorAction) -> Result<ClusterAdminResponse> {
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
         ensure!(
             (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(is_plain),
@@ -52,7 +56,11 @@ impl Mirrors {
         let cx = &*self.context(&name);
         if !matches!(
             action,
-            MirrorAction::Create(_) | MirrorAction::Finish(_) | MirrorAction::Accept(_)
+            MirrorAction::Create(_)
+                | MirrorAction::Finish(_)
+                | MirrorAction::Accept(_)
+                | MirrorAction::DescribeSwitch
+                | MirrorAction::Fence { .. }
         ) {
             cx.mirror()?;
         }
@@ -72,6 +80,22 @@ impl Mirrors {
                 return promotion::finish(self, cx, id, true)
                     .await
                     .map(action::Accept::reply);
+            }
+            MirrorAction::DescribeSwitch => {
+                return switch::describe(cx)
+                    .await
+                    .map(action::DescribeSwitch::reply);
+            }
+            MirrorAction::Fence {
+                source_config,
+                other,
+                dry_run,
+            } => (switch::fence(cx, source_config, other, dry_run).await).map(action::Fence::reply),
+            MirrorAction::Settle => switch::settle::run(cx).await.map(action::Settle::reply),
+            MirrorAction::Rejoin => switch::rejoin(cx).await.map(action::Rejoin::reply),
+            MirrorAction::Release => switch::release(cx).await.map(action::Release::reply),
+            MirrorAction::PromoteFenced => {
+                (promotion::start_fenced(cx).await).map(action::PromoteFenced::reply)
             }
             MirrorAction::Create(options) => create(cx, options).await.map(action::Create::reply),
             MirrorAction::Alter(options) => alter(cx, options).await.map(action::Alter::reply),
@@ -95,116 +119,22 @@ impl Mirrors {
     }
 }
 
-fn with_options(mut config: MirrorConfig, options: MirrorOptions) -> Result<MirrorConfig> {
-    for (value, option) in [
-        (&mut config.source_config, options.source_config),
-        (&mut config.topics, options.topics),
-        (&mut config.excluded_topics, options.exclude_topics),
-        (&mut config.groups, options.groups),
-        (&mut config.excluded_groups, options.exclude_groups),
-    ] {
-        *value = option.unwrap_or(std::mem::take(value));
-    }
-    config.bytes_per_second = options.bytes_per_second.unwrap_or(config.bytes_per_second);
-    ensure!(
-        Path::new(&config.source_config).is_absolute(),
-        "the source's properties file needs an absolute path"
-    );
-    Filter::of_topics(&config)?;
-    Filter::of_groups(&config)?;
-    Ok(config)
-}
-
-/// Has every live broker connect with the file. Returns the source's cluster id.
-async fn check_brokers(cx: &Context, path: &str) -> Result<String> {
-    let (env, mut ids) = (&cx.env, BTreeSet::new());
-    let (query, own) = (Query::Check(path.to_owned()), peers::check(env, path));
-    for (broker, answer) in peers::ask_all(env, &query, own).await {
-        match answer.with_context(|| format!("broker {broker} does not answer; try again"))? {
-            Ok(id) => ids.insert(id),
-            Err(error) => bail!("broker {broker} cannot use the source: {error}"),
-        };
-    }
-    ensure!(
-        ids.len() == 1,
-        "{path} leads to different clusters on different brokers"
-    );
-    ensure!(
-        !ids.contains(env.host.cluster_id()),
-        "{path} leads to this cluster, which cannot mirror itself"
-    );
-    Ok(ids.pop_first().unwrap_or_default())
-}
-
-/// Fails if the survey has left out one of the topics that `is_needed` accepts.
-pub(crate) fn require_topics(survey: &Survey, is_needed: impl Fn(&str) -> bool) -> Result<()> {
-    let skipped = survey.skipped_topics.iter();
-    let skipped = skipped.filter(|(topic, _)| is_needed(topic));
-    let lines = some_of(skipped.map(|(topic, reason)| format!("{topic}: {reason}")));
-    ensure!(
-        lines.is_empty(),
-        "some topics cannot be mirrored:\n  {}",
-        lines.join("\n  ")
-    );
-    Ok(())
-}
-
-/// Checks everything that `mirror` would read, and also returns the topics. It changes nothing.
-async fn check_source(
+/// Checks that access can be followed, if it is to be. Returns the change, unless there is none.
+async fn check_access(
     cx: &Context,
-    source: &mut Source,
     mirror: &Mirror,
-) -> Result<(Found, Vec<TopicName>)> {
-    let survey = topics::survey(cx, source, mirror).await?;
-    require_topics(&survey, |_| true)?;
-    let (groups, unmatched) = groups::check(&cx.env, source, &mirror.config).await?;
-    let partitions = survey.wanted.values().map(|t| u64::from(t.partitions));
-    let found = Found {
-        source_cluster_id: mirror.config.source_cluster_id.clone(),
-        topics: survey.wanted.len(),
-        partitions: partitions.sum(),
-        groups,
-        skipped_settings: survey.skipped_settings,
-        warnings: [source.warnings.clone(), survey.unmatched_filters, unmatched].concat(),
-    };
-    Ok((found, survey.wanted.into_keys().collect()))
-}
-
-/// Records where the source starts in topics that the mirror is about to take. It counts as missed what the source deletes from
-/// there on, and anything that it deletes in later topics and partitions.
-async fn begin(
-    cx: &Context,
-    source: &mut Source,
-    config: &MirrorConfig,
-    names: &[TopicName],
-) -> Result<MirrorChange> {
-    let asked: Vec<_> = names.iter().map(TopicName::as_str).collect();
-    let topics = source.topics(&cx.env, config, Some(&asked)).await?;
-    let ((starts, _), mut all) = (source.offsets(&topics, EARLIEST).await, BTreeMap::new());
-    for topic in &topics {
-        let name = TopicName::new(topic.name.as_ref().map_or("", |name| name.as_str()))?;
-        let mut evidence = TopicEvidence::default();
-        for index in topic.partitions.iter().map(|p| p.partition_index) {
-            match starts.get(&(name.to_string(), index)) {
-                Some(0) => {}
-                Some(start) => {
-                    evidence
-                        .partitions
-                        .entry(index.cast_unsigned())
-                        .or_default()
-                        .counted = *start;
-                }
-                None => evidence.has_unknown_start = true,
-            }
-        }
-        if evidence != TopicEvidence::default() {
-            all.insert(name, Arc::new(evidence));
-        }
+    follows: Option<bool>,
+) -> Result<Option<MirrorChange>> {
+    if follows == Some(true) {
+        (cx.env.host).require("following access", Feature::MirrorSwitches)?;
+        access::read(cx, &mut Source::default(), &mirror.config).await?;
     }
-    Ok(MirrorChange::Evidence(EvidenceChange::Begin(all)))
+    let changed = follows.filter(|follows| *follows != mirror.followed_access.is_some());
+    Ok(changed.map(|follows| SwitchChange::FollowAccess(follows).into()))
 }
 
 async fn create(cx: &Context, options: MirrorOptions) -> Result<Found> {
+    let follows_access = options.follows_access;
     let mut config = with_options(MirrorConfig::default(), options)?;
     config.source_cluster_id = check_brokers(cx, &config.source_config).await?;
     // Repeating the command completes it.
@@ -229,6 +159,7 @@ async fn create(cx: &Context, options: MirrorOptions) -> Result<Found> {
         found.topics > 0 || mirror.config.topics.is_empty() || mirror.id > 0,
         "the source has no topic that matches --topics and that its user has the Describe permission on"
     );
+    let following = check_access(cx, &mirror, follows_access).await?;
     if mirror.id == 0 {
         // One commit, because the controller starts to copy at once.
         let begun = begin(cx, source, &mirror.config, &names).await?;
@@ -239,9 +170,11 @@ async fn create(cx: &Context, options: MirrorOptions) -> Result<Found> {
             "another command has just created the mirror"
         );
     }
+    cx.propose_all(Vec::from_iter(following)).await?;
     if !mirror.is_paused {
         let created = topics::follow(cx, source).await;
         let created = created.and_then(|survey| require_topics(&survey, |_| true));
+        let created = created.and(access::follow(cx, source).await);
         created.context("the mirror exists and will keep trying, but")?;
     }
     peers::catch_up(&cx.env).await;
@@ -251,6 +184,7 @@ async fn create(cx: &Context, options: MirrorOptions) -> Result<Found> {
 /// Returns what the new settings select, unless only the rate has changed. That needs no source.
 async fn alter(cx: &Context, options: MirrorOptions) -> Result<Option<Found>> {
     let mut mirror = Mirror::clone(&*cx.mirror()?);
+    let follows_access = options.follows_access;
     let config = with_options(mirror.config.clone(), options)?;
     mirror.config.bytes_per_second = config.bytes_per_second;
     let (mut found, before) = (None, Filter::of_topics(&mirror.config)?);
@@ -286,7 +220,9 @@ async fn alter(cx: &Context, options: MirrorOptions) -> Result<Option<Found>> {
         }));
         found = Some(checked);
     }
+    let following = check_access(cx, &mirror, follows_access).await?;
     cx.propose(MirrorChange::Alter(mirror.config)).await?;
+    cx.propose_all(Vec::from_iter(following)).await?;
     Ok(found)
 }
 
@@ -312,6 +248,14 @@ async fn delete(cx: &Context, delete_topics: bool) -> Result<()> {
                 .collect::<Vec<_>>(),
         )
     };
+    ensure!(
+        !cx.mirror()?.topics.values().any(|t| t.phase.is_fenced()),
+        Failure::other("a switch has fenced the mirror's topics; run it again, or with --cancel")
+            .suggest(
+                "if the other cluster is lost, allow writes here with",
+                format!("sq mirror promote {} --force --yes", cx.name)
+            )
+    );
     let copying = some_of(in_phase(MirrorPhase::Copying)?.into_iter().map(|t| t.0));
     ensure!(
         copying.is_empty() || delete_topics,

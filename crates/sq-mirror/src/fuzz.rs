@@ -30,6 +30,7 @@ pub fn run(input: &[u8]) {
         10 => {
             response::<kafka_protocol::messages::DescribeShareGroupOffsetsRequest>(bytes, version);
         }
+        11 => response::<sq_protocol::admin::cluster::ClusterAdminRequest>(bytes, version),
         _ => records(bytes.to_vec(), (*variant).into()),
     }
 }

@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use sq_client::Config;
 use sq_config::{ConfigEdit, TopicOverrides};
 use sq_coordinator::group::{CopiedOffsets, GroupOffsets, LocalGroup, PromotedLogs};
-use sq_meta::{Operation, Outcome, PartitionId, TopicId};
+use sq_meta::{Feature, Operation, Outcome, PartitionId, TopicId};
 use sq_partition::{DeleteTo, NewBatch, Partition, StoredBatch};
 use sq_protocol::batch::Marker;
 use sq_storage::TopicName;
@@ -22,6 +22,9 @@ use crate::peers::Query;
 /// The size of each read of the local log.
 const READ_BYTES: usize = 1 << 20;
 
+/// Whether a mirror follows the group with this id.
+pub type GroupFilter = Arc<dyn Fn(&str) -> bool + Send + Sync>;
+
 pub trait Host: Send + Sync {
     fn cluster_id(&self) -> &str;
     fn broker_id(&self) -> u32;
@@ -31,6 +34,12 @@ pub trait Host: Send + Sync {
 
     /// Waits briefly for the changes that other brokers have committed.
     fn catch_up(&self) -> BoxFuture<'_, ()>;
+    /// Fails unless this broker has applied all that was committed before the call.
+    fn await_committed(&self) -> BoxFuture<'_, Result<()>>;
+    /// Fails, with the advice to finalize the upgrade, unless the cluster has the feature.
+    fn require(&self, what: &'static str, feature: Feature) -> Result<()>;
+    /// Their principals. `None` unless ACLs are enforced.
+    fn super_users(&self) -> Option<Vec<String>>;
     /// Commits an operation, and applies it to the broker's topics.
     fn propose(&self, operation: Operation) -> BoxFuture<'_, Result<Outcome>>;
     /// The answers of the other live brokers to [`Mirrors::answer`](crate::Mirrors::answer), by broker.
@@ -38,8 +47,19 @@ pub trait Host: Send + Sync {
 
     /// A partition, if this broker serves it.
     fn log(&self, id: PartitionId) -> Option<Log>;
+    /// Whether clients can see the topic.
+    fn is_visible(&self, topic: TopicId) -> bool;
     /// Whether the broker refuses the topic's producers.
     fn is_mirrored(&self, topic: TopicId) -> bool;
+    /// Whether it does, and has answered every request that it accepted before.
+    fn has_no_writes(&self, topic: TopicId) -> bool;
+    /// Whether the new name is free, and open to no more users than the old one.
+    fn may_rename(&self, from: &TopicName, to: &TopicName) -> bool;
+    /// Commits an operation that gives a topic this name.
+    fn rename(&self, topic: TopicId, name: TopicName, by: Operation) -> BoxFuture<'_, Result<()>>;
+    /// Aborts the transactions that include these topics. Returns the shards of the transaction state log that are led here, and
+    /// have no such transaction left.
+    fn abort_transactions(&self, topics: Arc<BTreeSet<Uuid>>) -> BoxFuture<'_, Result<Shards>>;
     /// `None` unless the topic is compacted.
     fn delete_retention_ms(&self, topic: TopicId) -> Option<u64>;
     /// Does nothing if the name is taken.
@@ -62,6 +82,13 @@ pub trait Host: Send + Sync {
         is_share: bool,
     ) -> BoxFuture<'_, Result<bool>>;
     fn confirm_offsets(&self, shard: u32, safe: Arc<GroupOffsets>) -> BoxFuture<'_, Result<()>>;
+    /// Ends the commits of the selected groups in these topics.
+    fn hand_over_offsets(
+        &self,
+        shard: u32,
+        topics: Arc<BTreeSet<Uuid>>,
+        selects: GroupFilter,
+    ) -> BoxFuture<'_, Result<()>>;
     fn offsets_in(
         &self,
         shard: u32,
@@ -80,8 +107,8 @@ pub struct NewTopic {
     pub overrides: TopicOverrides,
 }
 
-/// The partitions of the group state log.
-#[derive(Debug)]
+/// The partitions of a state log.
+#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct Shards {
     pub count: u32,
     /// Those that this broker leads.
@@ -126,6 +153,11 @@ impl Log {
             has_archive: view.current().is_some(),
             epoch: view.epoch(),
         })
+    }
+
+    /// A deposed leader may lack the last records.
+    pub(crate) fn is_leader_in(&self, epoch: u32) -> bool {
+        !self.0.is_replicated() || self.0.leader_epoch().cast_unsigned() == epoch
     }
 
     pub(crate) fn highest_producer_id(&self, at_most: i64) -> Option<i64> {

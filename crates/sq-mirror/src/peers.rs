@@ -30,6 +30,15 @@ pub enum Query {
     Copies(String),
     /// The broker's groups that a forced promotion would move back, given the topic, index and offsets of each partition.
     Rewinds(String, Vec<(u128, i32, Range<i64>)>),
+    /// Stops one kind of writer of a mirror's fenced topics.
+    Stop(String, Writer),
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub enum Writer {
+    Producers,
+    Transactions,
+    Groups,
 }
 
 impl Query {
@@ -83,6 +92,22 @@ pub(crate) async fn are_empty(
     topics: &[TopicId],
     if_refusing: bool,
 ) -> Vec<Option<bool>> {
+    let all = end_offsets(env, topics, if_refusing).await.into_iter();
+    let is_empty = |Ends { known, are_all }| {
+        let has_records = known.values().any(|end| *end > 0);
+        (has_records || are_all).then_some(!has_records)
+    };
+    all.map(is_empty).collect()
+}
+
+/// The end offsets of a topic's partitions.
+pub(crate) struct Ends {
+    pub(crate) known: BTreeMap<u32, u64>,
+    pub(crate) are_all: bool,
+}
+
+/// Asks the leaders. With `if_refusing`, only those that refuse producers answer.
+pub(crate) async fn end_offsets(env: &Env, topics: &[TopicId], if_refusing: bool) -> Vec<Ends> {
     if topics.is_empty() {
         return Vec::new();
     }
@@ -90,16 +115,18 @@ pub(crate) async fn are_empty(
     let own = ends(env, &ids, if_refusing);
     let answers = ask_all(env, &Query::Ends(ids, if_refusing), async { own }).await;
     let state = env.state();
-    let is_empty = |(at, id): (usize, &TopicId)| {
+    let gather = |(at, id): (usize, &TopicId)| {
         let led = answers.values().flatten().filter_map(|ends| ends.get(at));
-        let ends: Vec<_> = led.flatten().collect();
-        let answered: BTreeMap<_, _> = ends.iter().copied().collect();
-        if ends.iter().any(|(_, end)| **end > 0) {
-            return Some(false);
+        let mut known = BTreeMap::new();
+        for (partition, end) in led.flatten() {
+            let highest = known.entry(*partition).or_insert(0);
+            *highest = (*end).max(*highest);
         }
-        (answered.len() == state.topic(*id)?.partitions.len()).then_some(true)
+        let count = state.topic(*id).map(|topic| topic.partitions.len());
+        let are_all = count == Some(known.len());
+        Ends { known, are_all }
     };
-    topics.iter().enumerate().map(is_empty).collect()
+    topics.iter().enumerate().map(gather).collect()
 }
 
 pub(crate) fn ends(env: &Env, topics: &[u128], if_refusing: bool) -> Vec<BTreeMap<u32, u64>> {
@@ -110,8 +137,10 @@ pub(crate) fn ends(env: &Env, topics: &[u128], if_refusing: bool) -> Vec<BTreeMa
         let stored = stored.filter(|_| !if_refusing || env.host.is_mirrored(topic));
         let partitions = (0..).take(stored.map_or(0, |stored| stored.partitions.len()));
         let led = partitions.filter_map(|partition| {
-            let log = env.host.log(PartitionId { topic, partition })?;
-            Some((partition, log.position()?.offsets.end))
+            let id = PartitionId { topic, partition };
+            let (log, epoch) = (env.host.log(id)?, state.partition(id)?.epoch);
+            let end = log.position()?.offsets.end;
+            log.is_leader_in(epoch).then_some((partition, end))
         });
         led.collect()
     });

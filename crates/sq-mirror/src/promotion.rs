@@ -3,17 +3,18 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use sq_meta::{Finding, Mirror, MirrorChange, Promotion, PromotionRequest};
+use kafka_protocol::ResponseError;
+use sq_meta::{Feature, Finding, Mirror, MirrorChange, Promotion, PromotionRequest};
 use sq_protocol::admin::failure::{Failure, Kind};
 use sq_protocol::admin::mirror::PromotionStep;
 use sq_util::quote::quote;
 
-use crate::admin::require_topics;
 use crate::context::{Context, describe, some_of};
 use crate::service::Mirrors;
+use crate::setup::require_topics;
 use crate::source::{LATEST, Source};
 use crate::topics::{self, Survey};
-use crate::{groups, peers, reconcile};
+use crate::{access, groups, peers, reconcile};
 
 /// The most groups that a preview names.
 const MAX_REWINDS: usize = 200;
@@ -26,11 +27,6 @@ pub(crate) async fn start(
     force: bool,
 ) -> Result<u64> {
     ensure!(!(verify && force), "a forced promotion verifies nothing");
-    ensure!(
-        force || !cx.mirror()?.is_paused,
-        Failure::other("the mirror is paused")
-            .suggest("first run", format!("sq mirror resume {}", cx.name))
-    );
     let (mirror, mut topics) = (cx.mirror()?, BTreeSet::new());
     for name in names {
         let listed = mirror.topics.get_key_value(name.as_str());
@@ -42,8 +38,29 @@ pub(crate) async fn start(
         topics,
         verify,
         force,
+        is_fenced: false,
     };
-    if !force {
+    start_as(cx, request).await
+}
+
+/// Like [`start`], for a switch. It names its topics, so that it promotes none that joins later, and is not fenced.
+pub(crate) async fn start_fenced(cx: &Context) -> Result<u64> {
+    cx.env.host.require("a switch", Feature::MirrorSwitches)?;
+    let request = PromotionRequest {
+        topics: cx.mirror()?.topics.keys().cloned().collect(),
+        is_fenced: true,
+        ..PromotionRequest::default()
+    };
+    start_as(cx, request).await
+}
+
+async fn start_as(cx: &Context, request: PromotionRequest) -> Result<u64> {
+    if !request.force {
+        ensure!(
+            !cx.mirror()?.is_paused,
+            Failure::other("the mirror is paused")
+                .suggest("first run", format!("sq mirror resume {}", cx.name))
+        );
         let source = &mut Source::default();
         let checked = check_topics(cx, source, &request).await;
         checked.context("cannot promote (--force is for a source that is gone)")?;
@@ -110,7 +127,7 @@ async fn check_topics(
     }
     let survey = topics::follow(cx, source).await?;
     require_topics(&survey, |name| {
-        request.topics.is_empty() || request.topics.contains(name)
+        request.is_whole() || request.topics.contains(name)
     })?;
     Ok(survey)
 }
@@ -121,11 +138,28 @@ async fn check_source(cx: &Context, request: &PromotionRequest) -> Result<BTreeS
     let survey = check_topics(cx, source, request).await?;
     let mirror = Mirror::clone(&*cx.mirror()?);
     let names: Vec<_> = mirror.promoting().map(|(name, _)| name.as_str()).collect();
-    let topics = source.topics(&cx.env, &mirror.config, Some(&names)).await?;
-    let findings = reconcile::with_source(cx, source, (&mirror, survey), &topics).await?;
+    let mut topics = source.topics(&cx.env, &mirror.config, Some(&names)).await?;
+    let is_deleted = |name: &str| {
+        mirror
+            .topics
+            .get(name)
+            .is_some_and(|t| t.is_source_deleted())
+    };
+    for topic in topics.extract_if(.., |t| t.name.as_ref().is_some_and(|n| is_deleted(n))) {
+        let is_gone = topic.error_code == ResponseError::UnknownTopicOrPartition.code();
+        if !is_gone {
+            cx.propose(MirrorChange::Resume).await?;
+            bail!("a deleted topic has returned at the source");
+        }
+    }
+    let mut findings = reconcile::with_source(cx, source, (&mirror, survey), &topics).await?;
+    if let Err(error) = access::follow(cx, source).await {
+        let text = format!("users, ACLs and quotas may differ: {}", describe(&error));
+        findings.insert(Finding::Difference(text));
+    }
     // A leader that has lost touch with the source withdraws no final end.
     let source_ends = source.all_offsets(&topics, LATEST).await?;
-    for (name, topic) in mirror.promoting() {
+    for (name, topic) in mirror.promoting().filter(|(_, t)| !t.is_source_deleted()) {
         for (partition, end) in &topic.ends {
             let found = source_ends.get(&(name.to_string(), partition.cast_signed()));
             let found = found
@@ -212,7 +246,7 @@ pub(crate) async fn finish(
         return Ok(PromotionStep::Failed(reason.to_owned()));
     };
     let failures = mirror.promoting().flat_map(|(name, topic)| {
-        let failures = topic.failures.iter();
+        let failures = topic.faults();
         failures.map(move |(partition, failure)| format!("{name}/{partition}: {}", failure.reason))
     });
     let failures = some_of(failures);

@@ -17,7 +17,12 @@ use crate::{groups, peers};
 /// What the leaders have stored about the topics of the promotion.
 pub(crate) fn stored(mirror: &Mirror, evidence: &Evidence) -> BTreeSet<Finding> {
     let mut findings = BTreeSet::new();
-    for (name, _) in mirror.promoting() {
+    for (name, topic) in mirror.promoting() {
+        findings.extend(topic.is_source_deleted().then(|| {
+            Finding::Note(format!(
+                "{name}: the source has deleted it, and its copy is promoted as it was; delete it if it is not needed"
+            ))
+        }));
         let partitions = evidence
             .topics
             .get(name)
@@ -71,7 +76,7 @@ pub(crate) async fn with_source(
     if mirror
         .promotion
         .as_ref()
-        .is_some_and(|p| p.request.topics.is_empty())
+        .is_some_and(|p| p.request.is_whole())
     {
         findings.extend(hidden_topics(cx, source, mirror, &survey).await?);
     }

@@ -20,6 +20,7 @@ use crate::certificates::Certificates;
 use crate::context::{Context, Env};
 use crate::host::Host;
 use crate::peers::{self, Query};
+use crate::switch::settle;
 use crate::{copy, groups, topics};
 
 /// A broker's part in all mirrors.
@@ -98,6 +99,7 @@ impl Mirrors {
             Query::Rewinds(name, logs) => {
                 encode(&groups::rewinds(&self.context(&name), &logs).await.ok())
             }
+            Query::Stop(name, writer) => encode(&settle::stop(&self.context(&name), writer).await),
             Query::CatchUp => {
                 self.env.host.catch_up().await;
                 encode(&())

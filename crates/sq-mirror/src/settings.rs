@@ -20,7 +20,7 @@ pub(crate) struct Described<'a> {
 }
 
 /// Whether a setting is about replication, durability, tiering, undo or Kafka's own files, which are sq's business.
-fn is_local(name: &str) -> bool {
+pub(crate) fn is_local(name: &str) -> bool {
     let prefixes = ["remote.", "local.retention.", "internal.", "undo."];
     prefixes.iter().any(|prefix| name.starts_with(prefix))
         || name.ends_with(".throttled.replicas")

@@ -22,6 +22,9 @@ use sq_client::request::{list_offsets_in, topic_name};
 use sq_client::{ClientError, Config, Connection, Dialer};
 use sq_config::HostPort;
 use sq_meta::MirrorConfig;
+use sq_protocol::admin::cluster::{AdminCommand, ClusterAdminRequest};
+use sq_protocol::admin::command::Command;
+use sq_protocol::admin::failure::Kind;
 use sq_util::quote::quote;
 
 use crate::context::{Env, describe};
@@ -244,6 +247,29 @@ impl Source {
             address,
             dialer,
             connection: Some(connection),
+        })
+    }
+
+    /// Sends one of sq's own commands, after a check of the cluster id.
+    pub(crate) async fn admin<C: Command<Set: Into<AdminCommand>>>(
+        &mut self,
+        env: &Env,
+        config: &MirrorConfig,
+        command: C,
+    ) -> Result<C::Response> {
+        self.topics(env, config, Some(&[])).await?;
+        let link = self.any()?;
+        // sq does not list its own API, but unlike Kafka it lacks this one.
+        let is_kafka = link
+            .connect()
+            .await?
+            .lists::<CreateDelegationTokenRequest>();
+        ensure!(!is_kafka, "the source is not an sq cluster");
+        let request = ClusterAdminRequest::of(&command.into_variant().into());
+        let result = link.call(&request).await?.result();
+        result.map_err(|error| match Kind::of(&error) {
+            Kind::UnknownCommand => anyhow!("the source is too old for this; upgrade it"),
+            _ => anyhow!("the source answers: {error}"),
         })
     }
 

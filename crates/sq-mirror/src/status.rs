@@ -5,21 +5,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
 use sq_macros::boxed;
-use sq_meta::{Evidence, Finding, MetaState, Mirror, MirrorPhase, MirroredTopic};
+use sq_meta::{Evidence, FailureKind, Finding, MetaState, Mirror, MirrorPhase, MirroredTopic};
 use sq_protocol::admin::mirror::{
-    GroupsStatus, MirrorOptions, MirrorStatus, PartitionStatus, TopicStatus, Totals,
+    GroupsStatus, MirrorStatus, PartitionStatus, TopicStatus, Totals,
 };
+use sq_protocol::admin::switch::DivergedTopic;
 use sq_storage::TopicName;
 
 use crate::context::{Observed, Task};
 use crate::filter::Filter;
 use crate::peers::{self, Query};
 use crate::service::Mirrors;
+use crate::setup::options;
 
 /// The states, from the one that matters most.
-const STATES: [&str; 7] = [
+const STATES: [&str; 8] = [
     "failed",
     "source-grew",
+    "fenced",
     "promoting",
     "paused",
     "copying",
@@ -50,9 +53,11 @@ pub(crate) struct Report {
 pub struct Gauges {
     pub name: String,
     pub is_paused: bool,
-    /// Of the whole cluster, like the next.
+    /// Of the whole cluster, like the next three.
     pub failed_partitions: u64,
     pub grown_topics: u64,
+    pub deleted_topics: u64,
+    pub fenced_topics: u64,
     pub skipped_topics: u64,
     /// Whether the last attempt to follow the topics or the groups, or to watch the source, failed.
     pub is_failing: bool,
@@ -80,6 +85,7 @@ impl Mirrors {
             Task::Groups => format!("cannot copy the groups' offsets: {error}"),
             Task::GroupSettings => format!("cannot copy the groups' settings: {error}"),
             Task::Checkpoints => format!("cannot record which offsets are safe: {error}"),
+            Task::Access => format!("cannot follow the users, ACLs and quotas: {error}"),
             Task::Watch => format!("cannot watch the source for writes to promoted topics: {error}; if the source has been shut down, run `sq mirror delete {name}` once all topics are promoted"),
         });
         Report {
@@ -108,12 +114,16 @@ impl Mirrors {
         let (cx, state) = (self.context(name), self.env.state());
         let (mirror, evidence) = (cx.mirror()?, cx.evidence());
         let mut status = describe(name, &mirror, &evidence);
+        status.diverged = diverged(&state, &mirror);
         (status.reconciles, status.complete_at_ms) = (true, cx.stored_complete_at_ms());
         let lacks_groups = reports
             .values()
             .any(|r| r.as_ref().is_none_or(|r| r.lacks_groups));
         let mut reported = merge(&mut status, reports);
-        if lacks_groups && !mirror.is_promoted {
+        if mirror.is_promoted {
+            // The brokers remember their last pass, but no group follows the source any more.
+            status.groups = GroupsStatus::default();
+        } else if lacks_groups {
             let (filter, groups) = (Filter::of_groups(&mirror.config)?, &mut status.groups);
             let unknown = evidence.groups.iter().filter(|id| {
                 filter.selects(id) && !groups.copied.contains(*id) && !groups.moved.contains(*id)
@@ -146,6 +156,16 @@ impl Mirrors {
             });
         }
         status.totals = Totals::of(status.topics.iter().flat_map(|topic| &topic.partitions));
+        let promoted = |t: &&mut TopicStatus| {
+            mirror
+                .topics
+                .get(&*t.topic)
+                .is_some_and(|t| t.phase.is_promoted())
+        };
+        for topic in status.topics.iter_mut().filter(promoted) {
+            // The totals needed one, but the mirror no longer knows it.
+            (topic.partitions.iter_mut()).for_each(|partition| partition.start_offset = None);
+        }
         let own = match (mirror.is_promoted, mirror.is_paused) {
             (true, _) => "promoted",
             (false, true) => "paused",
@@ -172,11 +192,16 @@ impl Mirrors {
                 certificates: self.env.certificates.expiries(&mirror.config.source_config),
                 ..Gauges::default()
             };
+            let mut deleted = BTreeSet::new();
             for topic in topics {
-                gauges.failed_partitions += topic.failures.len() as u64;
+                gauges.failed_partitions += topic.faults().count() as u64;
+                gauges.fenced_topics += u64::from(topic.phase.is_fenced());
+                deleted.extend(topic.is_source_deleted().then_some(topic.id));
                 gauges.grown_topics += u64::from(topic.phase == MirrorPhase::SourceGrew);
             }
-            for observation in progress.partitions.values() {
+            gauges.deleted_topics = deleted.len() as u64;
+            let copied = progress.partitions.iter();
+            for (_, observation) in copied.filter(|(id, _)| !deleted.contains(&id.topic)) {
                 let Observed {
                     status,
                     least_lag_ms,
@@ -234,24 +259,27 @@ fn describe(name: &str, mirror: &Mirror, evidence: &Evidence) -> MirrorStatus {
             Finding::Note(text) => promotion_notes.push(text),
         }
     }
-    let config = &mirror.config;
-    let pattern = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
     MirrorStatus {
         name: name.to_owned(),
         is_promoted: mirror.is_promoted,
-        source_cluster_id: config.source_cluster_id.clone(),
-        options: MirrorOptions {
-            source_config: Some(config.source_config.clone()),
-            topics: pattern(&config.topics),
-            exclude_topics: pattern(&config.excluded_topics),
-            groups: pattern(&config.groups),
-            exclude_groups: pattern(&config.excluded_groups),
-            bytes_per_second: Some(config.bytes_per_second).filter(|rate| *rate > 0),
-        },
+        source_cluster_id: mirror.config.source_cluster_id.clone(),
+        options: options(mirror),
         accepted_differences,
         promotion_notes,
         ..MirrorStatus::default()
     }
+}
+
+fn diverged(state: &MetaState, mirror: &Mirror) -> Vec<DivergedTopic> {
+    let all = mirror.diverged.iter().filter_map(|(id, diverged)| {
+        let kept = state.topic(*id).filter(|kept| !kept.name.is_held())?;
+        Some(DivergedTopic {
+            topic: diverged.name.to_string(),
+            kept_as: kept.name.to_string(),
+            from_offsets: diverged.forks.clone(),
+        })
+    });
+    all.collect()
 }
 
 fn state_of(mirror: &Mirror, name: &TopicName, topic: &MirroredTopic) -> &'static str {
@@ -259,7 +287,9 @@ fn state_of(mirror: &Mirror, name: &TopicName, topic: &MirroredTopic) -> &'stati
         MirrorPhase::Promoted => "promoted",
         MirrorPhase::SourceGrew => "source-grew",
         MirrorPhase::Adopting => "adopting",
-        MirrorPhase::Copying if !topic.failures.is_empty() => "failed",
+        MirrorPhase::Fencing | MirrorPhase::Fenced => "fenced",
+        MirrorPhase::Copying if topic.faults().next().is_some() => "failed",
+        MirrorPhase::Copying if topic.is_source_deleted() => "source-deleted",
         MirrorPhase::Copying if mirror.promotion_of(name).is_some() => "promoting",
         MirrorPhase::Copying if mirror.is_paused => "paused",
         MirrorPhase::Copying => "copying",
@@ -292,8 +322,13 @@ fn partitions(
         };
         let mut status = reported.remove(&partition).unwrap_or_else(unknown);
         if let Some(failure) = topic.failures.get(&partition) {
-            (status.is_failed, status.error) = (true, Some(failure.reason.clone()));
+            status.error = Some(failure.reason.clone());
             status.waiting_for.clone_from(&status.error);
+            status.is_failed = failure.kind != FailureKind::SourceDeleted;
+            if !status.is_failed {
+                (status.lag_records, status.lag_ms) = (Some(0), Some(0));
+                (status.source_end_offset, status.waiting_for) = (None, None);
+            }
         }
         if topic.ends.contains_key(&partition) {
             status.waiting_for = None;

@@ -26,7 +26,7 @@ use crate::filter::Filter;
 use crate::host::NewTopic;
 use crate::settings::{self, Described, Settings};
 use crate::source::Source;
-use crate::{groups, peers, watch};
+use crate::{access, groups, peers, watch};
 
 /// The time for the writes that were accepted before a topic began to refuse them.
 const ADOPTION_DELAY: Duration = Duration::from_secs(1);
@@ -77,6 +77,7 @@ pub(crate) async fn run(cx: &Context) -> Result<()> {
             (source, due_ms) = (Source::default(), 0);
             cx.note(Task::Topics, Ok(()));
             cx.note(Task::GroupSettings, Ok(()));
+            cx.note(Task::Access, Ok(()));
             publish(cx, Survey::default());
         }
         if !is_controller {
@@ -93,7 +94,7 @@ pub(crate) async fn run(cx: &Context) -> Result<()> {
     }
 }
 
-/// Follows the topics and the groups' settings.
+/// Follows the topics, the groups' settings, and access.
 async fn follow_all(cx: &Context, source: &mut Source, is_promoted: bool) {
     let mut outcome = follow(cx, source)
         .await
@@ -110,6 +111,7 @@ async fn follow_all(cx: &Context, source: &mut Source, is_promoted: bool) {
         Err(_) => {}
     }
     cx.note(Task::GroupSettings, reviewed);
+    cx.note(Task::Access, access::follow(cx, source).await);
     let outcome = outcome.map(|survey| publish(cx, survey));
     // The watch reports that the source of a promoted mirror is gone.
     cx.note(Task::Topics, if is_promoted { Ok(()) } else { outcome });
@@ -314,7 +316,9 @@ async fn update(cx: &Context, name: &TopicName, wanted: &Wanted) -> Result<()> {
         Some((id, MirrorPhase::Copying)) => configure(cx, id, wanted).await,
         Some(_) => Ok(()),
         None => {
-            let pairs = wanted.settings.iter().map(|(k, v)| (&**k, Some(&**v)));
+            let own = own_settings(cx, name)?;
+            let pairs = wanted.settings.iter().chain(&own);
+            let pairs = pairs.map(|(k, v)| (&**k, Some(&**v)));
             let topic = NewTopic {
                 mirror: cx.name.clone(),
                 source_id: wanted.source_id,
@@ -328,6 +332,17 @@ async fn update(cx: &Context, name: &TopicName, wanted: &Wanted) -> Result<()> {
             Ok(())
         }
     }
+}
+
+/// The copy that replaces a diverged topic keeps what was this cluster's choice, such as its replication factor.
+fn own_settings(cx: &Context, name: &TopicName) -> Result<Settings> {
+    let (mirror, state) = (cx.mirror()?, cx.env.state());
+    let mut diverged = mirror.diverged.iter();
+    let kept = diverged.find(|(_, diverged)| diverged.name == *name);
+    let kept = kept.and_then(|(id, _)| state.topic(*id));
+    let mut own = kept.map_or_default(|topic| TopicRecord::of(topic).configs);
+    own.retain(|key, _| settings::is_local(key));
+    Ok(own)
 }
 
 async fn configure(cx: &Context, id: TopicId, wanted: &Wanted) -> Result<()> {

@@ -18,9 +18,12 @@ pub(super) fn of(api: ApiId) -> Option<(&'static Struct, i16)> {
         ApiId::SaslAuthenticate => (&SASL_AUTHENTICATE, 2),
         ApiId::ListConfigResources => (&LIST_CONFIG_RESOURCES, 1),
         ApiId::DescribeShareGroupOffsets => (&SHARE_GROUP_OFFSETS, 1),
+        ApiId::ClusterAdmin => (&CLUSTER_ADMIN, 1),
         _ => return None,
     })
 }
+
+static CLUSTER_ADMIN: Struct = plain(&[bytes("result")]);
 
 pub(super) static HEADER: Struct = plain(&[i32("correlation_id")]);
 

@@ -323,8 +323,10 @@ impl Host {
         let fs = Arc::new(self.disk.borrow().for_this_process());
         fs.write_file("/secret", "the secret of a simulated cluster")?;
         if layout.has_mirror {
-            let servers =
-                (0..layout.cluster_size).map(|index| format!("{}:{CLIENT_PORT}", name(index)));
+            let is_first = |index| index < layout.cluster_size;
+            let others =
+                (0..layout.hosts()).filter(|index| is_first(*index) != is_first(self.index));
+            let servers = others.map(|index| format!("{}:{CLIENT_PORT}", name(index)));
             let text = format!(
                 "bootstrap.servers={}",
                 servers.collect::<Vec<_>>().join(",")

@@ -77,7 +77,7 @@ enum Command {
     },
     /// Run one seed and print its log
     Replay {
-        /// A number, with `m` in front for a mistake, `s` for a slow broker, `r` for a rollout, `c` for a mirror,
+        /// A number, with `m` in front for a mistake, `s` for a slow broker, `r` for a rollout, `c` for a mirror, `x` for a switch,
         /// `d` for saturated disks, `h` for handovers or `w` for write caching
         seed: Seed,
         #[arg(long, default_value = FULL_LOG)]
@@ -120,6 +120,7 @@ fn replay(Seed(family, seed): Seed, bug: Option<Mutant>) -> Result<()> {
         Family::Slow => slow::run,
         Family::Rollouts => mistakes::rollouts::run,
         Family::Mirrors => mirror::run,
+        Family::Switches => mirror::switch::run,
         Family::Saturation => saturation::run,
         Family::Handovers => handovers::run,
         Family::Caching => mistakes::power::run,
@@ -193,6 +194,7 @@ fn self_test() -> Result<()> {
         Family::Slow,
         Family::Rollouts,
         Family::Mirrors,
+        Family::Switches,
         Family::Saturation,
         Family::Handovers,
         Family::Caching,

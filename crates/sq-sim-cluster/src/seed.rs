@@ -18,6 +18,8 @@ pub(crate) enum Family {
     Rollouts,
     /// Copying one cluster into another
     Mirrors,
+    /// Switching to a standby and back
+    Switches,
     /// More writes than the disks can take
     Saturation,
     /// Leader moves and stops, with crashes at their steps
@@ -34,6 +36,7 @@ impl Family {
             Self::Slow => "s",
             Self::Rollouts => "r",
             Self::Mirrors => "c",
+            Self::Switches => "x",
             Self::Saturation => "d",
             Self::Handovers => "h",
             Self::Caching => "w",
@@ -46,7 +49,7 @@ impl Family {
         match self {
             Self::Faults | Self::Mistakes => 1,
             Self::Handovers | Self::Caching => 4,
-            Self::Rollouts | Self::Mirrors => 8,
+            Self::Rollouts | Self::Mirrors | Self::Switches => 8,
             Self::Slow => 16,
             Self::Saturation => 32,
         }

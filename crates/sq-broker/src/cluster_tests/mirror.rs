@@ -275,7 +275,7 @@ async fn records_that_the_source_deleted_first_are_counted_and_hold_no_transacti
 #[tokio::test(start_paused = true)]
 async fn a_source_that_has_changed_fails_the_copy_and_deletes_nothing() {
     type Change = fn(&mut Script);
-    let changes: [(Change, &str); 6] = [
+    let changes: [(Change, &str); 5] = [
         (
             |s| *s.log(0) = log(0, &[plain(2)]),
             "ends at offset 2, before the copy's end at 4",
@@ -285,7 +285,6 @@ async fn a_source_that_has_changed_fails_the_copy_and_deletes_nothing() {
             "other records than the copy at offset 2",
         ),
         (|s| s.topics.get_mut("t").unwrap().id = 2, "created anew"),
-        (|s| s.topics.clear(), "no longer has the partition"),
         (|s| s.cluster_id = "other", "now cluster \"other\""),
         (
             |s| s.log(0).push(&[&plain(1)[..70], &[9; 8]].concat().into()),
@@ -343,12 +342,8 @@ async fn a_copy_goes_on_when_its_deleted_source_returns() {
             world.add_topic("t", 2, log(0, &[plain(9)]));
         }
         pass(20).await;
-        assert!(
-            world
-                .failure()
-                .await
-                .contains("goes on if the source undoes")
-        );
+        let error = world.status().await.topics[0].error.clone().unwrap();
+        assert!(error.contains("goes on if the source undoes"), "{error}");
         if is_created_again {
             world.crash().await;
             pass(6).await;
@@ -358,6 +353,37 @@ async fn a_copy_goes_on_when_its_deleted_source_returns() {
         pass(10).await;
         let state = world.status().await.state;
         assert_eq!((&*state, world.offsets(0)), ("copying", [0, 5, 5]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_topic_that_the_source_deletes_fails_nothing_until_it_is_created_anew() {
+    for is_standalone in [true, false] {
+        let world = World::start(is_standalone, vec![log(0, &[plain(4)])]).await;
+        world.add_topic("scratch", 2, log(0, &[plain(1)]));
+        world.create().await;
+        let observe = async || {
+            pass(30).await;
+            let status = world.status().await;
+            let gauges = &world.cluster.brokers[&1].mirrors.gauges()[0];
+            let numbers = [gauges.failed_partitions, gauges.deleted_topics];
+            (status.state, status.topics[0].state.clone(), numbers)
+        };
+        world.source.lock().topics.remove("scratch");
+        let deleted = ("copying".into(), "source-deleted".into(), [0, 1]);
+        assert_eq!(observe().await, deleted);
+        assert_eq!(world.status().await.totals.lag_ms, Some(0));
+        world.add_topic("scratch", 3, log(0, &[plain(1)]));
+        assert_eq!(observe().await, ("failed".into(), "failed".into(), [1, 0]));
+
+        world.source.lock().topics.remove("scratch");
+        world.admin::<()>(MirrorAction::Resume).await.unwrap();
+        assert_eq!(observe().await, deleted);
+        let promotion = world.promote(false, false).await;
+        assert_eq!(world.finish(promotion).await, PromotionStep::Done);
+        let status = world.status().await;
+        assert!(status.promotion_notes[0].starts_with("scratch: the source has deleted it"));
+        assert_eq!(status.topics[0].partitions[0].end_offset, Some(1));
     }
 }
 
@@ -498,7 +524,11 @@ async fn a_promotion_waits_for_the_source_and_survives_crashes() {
             assert!(world.is_writable());
         }
         assert_eq!(world.committed("g").await, (5, -1));
-        assert_eq!(world.status().await.state, "promoted");
+        let status = world.status().await;
+        assert_eq!(
+            (&*status.state, status.groups.copied.len()),
+            ("promoted", 0)
+        );
         world.source.lock().log(0).push(&plain(1));
         pass(3).await;
         assert_eq!(world.status().await.state, "source-grew");

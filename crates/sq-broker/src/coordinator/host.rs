@@ -183,6 +183,11 @@ impl Catalog for TopicMap {
         let topic = self.by_id(TopicId::from_uuid(id));
         topic.is_some_and(|topic| topic.was_absent_in(leader_epoch))
     }
+
+    fn is_standby(&self, id: Uuid) -> bool {
+        let topic = self.by_id(TopicId::from_uuid(id));
+        topic.is_some_and(|topic| topic.is_standby)
+    }
 }
 
 /// The topics, and the ACLs that decide who sees them.
@@ -211,6 +216,10 @@ impl Catalog for RestrictedCatalog {
 
     fn was_absent_in(&self, id: Uuid, leader_epoch: i32) -> bool {
         self.0.was_absent_in(id, leader_epoch)
+    }
+
+    fn is_standby(&self, id: Uuid) -> bool {
+        self.0.is_standby(id)
     }
 
     fn is_restricted(&self) -> bool {

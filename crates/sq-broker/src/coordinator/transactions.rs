@@ -1,7 +1,7 @@
 //! The transaction coordinator. Its shards drive the state machine in
 //! [`sq_coordinator::transaction`], which describes the protocol.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -282,9 +282,29 @@ impl TransactionCoordinator {
 
     /// Whether this broker coordinates a partition of the state log, and its commits before the backup's `cut` have all their markers.
     pub(crate) async fn has_completed_before(&self, partition: u32, cut: u64) -> bool {
+        self.holds_in(partition, move |shard| {
+            shard.machine.transactions.has_completed_before(cut)
+        })
+        .await
+    }
+
+    /// Aborts the transactions that include these topics, in one partition of the state log. Returns whether all have their markers.
+    pub(crate) async fn abort_in(&self, partition: u32, topics: Arc<BTreeSet<uuid::Uuid>>) -> bool {
+        self.holds_in(partition, move |shard| {
+            shard.transition(|transactions, cx| transactions.abort_in(cx, &topics))
+        })
+        .await
+    }
+
+    /// Whether this broker coordinates a partition of the state log, and `check` holds there.
+    async fn holds_in(
+        &self,
+        partition: u32,
+        check: impl FnOnce(&mut Shard<TransactionMachine>) -> bool + Send + 'static,
+    ) -> bool {
         let (reply, response) = oneshot::channel();
         let job = move |shard: &mut Shard<TransactionMachine>| {
-            if shard.machine.transactions.has_completed_before(cut) {
+            if check(shard) {
                 // A newer coordinator may have decided more.
                 shard.confirm();
                 shard.respond(reply, ());

@@ -6,7 +6,7 @@ use super::Exposition;
 
 type Metric = (&'static str, &'static str, fn(&Gauges) -> u64);
 
-const GAUGES: [Metric; 8] = [
+const GAUGES: [Metric; 10] = [
     (
         "mirror_lag_records",
         "Offsets of the source that the mirrored partitions led here lack",
@@ -44,6 +44,16 @@ const GAUGES: [Metric; 8] = [
         "mirror_source_grew_topics",
         "Promoted topics whose source has records that they lack",
         |mirror| mirror.grown_topics,
+    ),
+    (
+        "mirror_source_deleted_topics",
+        "Copies that are kept although the source has deleted their topic",
+        |mirror| mirror.deleted_topics,
+    ),
+    (
+        "mirror_fenced_topics",
+        "Topics that an unfinished switch has made read-only",
+        |mirror| mirror.fenced_topics,
     ),
 ];
 

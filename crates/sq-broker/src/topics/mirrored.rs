@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use sq_meta::{Operation, Outcome};
+use anyhow::Context;
+use sq_meta::{Operation, Outcome, TopicId};
 use sq_partition::metadata::MetaError;
+use sq_storage::TopicName;
 
 use super::change::Origin;
 use super::factor::with_max_factor;
@@ -29,6 +31,36 @@ impl Topics {
             Ok(created) => created.map(drop),
             Err(_) => Err(CreateTopicError::Stopping),
         }
+    }
+
+    /// Commits an operation that gives a topic this name. The ACLs that deny access to it apply there too.
+    pub(crate) async fn rename(
+        self: &Arc<Self>,
+        id: TopicId,
+        name: TopicName,
+        operation: Operation,
+    ) -> anyhow::Result<()> {
+        const STOPPING: &str = "the broker is stopping";
+        let this = Arc::clone(self);
+        let renaming = async move {
+            let mut changes = this.begin_change().await.context(STOPPING)?;
+            let topic = this.current().by_id(id).cloned();
+            let topic = topic.context("the topic has just been deleted")?;
+            this.prepare_name(id, &name).await?;
+            this.carry_denials(&topic.record.name, &name, false).await?;
+            let renamed = async {
+                if !this.is_clustered() {
+                    this.vacate_directory(&topic).await?;
+                }
+                let outcome = this.meta.propose(operation).await.map_err(MetaError::from);
+                anyhow::Ok(this.end_change(&mut changes, outcome).await?)
+            };
+            let renamed = renamed.await;
+            // After an error, this opens the topic again.
+            this.reconcile_locked(&mut changes).await;
+            renamed.map(drop)
+        };
+        sq_sim::task::spawn(renaming).await.context(STOPPING)?
     }
 
     /// Commits an operation. On return, the topics reflect it.

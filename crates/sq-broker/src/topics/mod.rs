@@ -22,6 +22,7 @@ mod space;
 pub(crate) mod swap;
 mod tiered;
 mod traffic;
+pub(crate) mod writes;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -95,6 +96,8 @@ pub struct Topic {
     pub(crate) replicas: sq_meta::placement::ReplicaCount,
     /// The mirror that alone may write to it.
     pub(crate) mirror: Option<String>,
+    /// Whether that mirror is the reverse of another, after a switch.
+    pub(crate) is_standby: bool,
     /// The running time for which its deletions can be undone.
     pub(crate) undo_window_ms: u64,
     /// Whether its records are acknowledged before they are synced.
@@ -158,7 +161,7 @@ impl Topic {
         self.record.name.is_held()
     }
 
-    fn is_visible(&self) -> bool {
+    pub(crate) fn is_visible(&self) -> bool {
         self.internal_kind().is_none() && !self.is_held()
     }
 
@@ -184,10 +187,12 @@ impl Topic {
     /// Fails with the message for a client if only a mirror may change the topic's records.
     pub(crate) fn check_writable(&self) -> Result<(), String> {
         self.mirror.as_ref().map_or(Ok(()), |mirror| {
-            Err(format!(
-                "topic {} is a read-only copy until `sq mirror promote {mirror}` has finished",
-                self.record.name
-            ))
+            let name = &self.record.name;
+            Err(if self.is_standby {
+                format!("topic {name} is read-only, because a switch has made this cluster the standby; write to the source of mirror {mirror}")
+            } else {
+                format!("topic {name} is a read-only copy until `sq mirror promote {mirror}` has finished")
+            })
         })
     }
 
@@ -221,6 +226,7 @@ pub struct Topics {
     applied: Mutex<Arc<Layers>>,
     rng: Mutex<StdRng>,
     current: RwLock<Arc<TopicMap>>,
+    writes: Mutex<writes::Writes>,
     /// Serializes changes.
     changing: tokio::sync::Mutex<Changes>,
     /// The revision of the metadata that the map is known to serve.
@@ -314,6 +320,7 @@ impl Topics {
             dynamic,
             rng: Mutex::new(rng),
             current: RwLock::default(),
+            writes: Mutex::default(),
             changing: tokio::sync::Mutex::new(Changes::Accepted),
             reconciled: Mutex::default(),
             following: Mutex::new(true),

@@ -196,7 +196,11 @@ impl Topics {
                     || self.current().is_moving(record.id),
                     |old| old.record.name != name || old.last_return() != topic.last_return(),
                 );
-                self.edit(|map| map.add(topic));
+                if topic.mirror.is_some() && served.is_some_and(|old| old.mirror.is_none()) {
+                    self.end_writes(|| self.edit(|map| map.add(topic)));
+                } else {
+                    self.edit(|map| map.add(topic));
+                }
                 if is_renamed {
                     self.undo.renamed.notify_one();
                 }
@@ -311,6 +315,7 @@ impl Topics {
             max_factor: max_factor(&stored.configs),
             owner: stored.owner().map(str::to_owned),
             mirror,
+            is_standby: self.meta.applied().is_standby(stored),
             compaction,
             replicas,
             overrides,
@@ -333,6 +338,7 @@ impl Topic {
             && self.owner() == wanted.owner()
             && self.replicas == defaults.of_topic(state, wanted, &self.overrides)
             && self.mirror.as_deref() == state.mirror_of(wanted)
+            && self.is_standby == state.is_standby(wanted)
             && self.returns.as_ref() == state.returns(wanted.id)
             && !self.is_closed()
     }

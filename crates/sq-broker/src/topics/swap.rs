@@ -99,7 +99,7 @@ impl Topics {
         parts
     }
 
-    async fn vacate_directory(&self, topic: &Topic) -> std::io::Result<()> {
+    pub(super) async fn vacate_directory(&self, topic: &Topic) -> std::io::Result<()> {
         let id = topic.record.id;
         self.edit(|map| {
             map.remove(id);

@@ -7,18 +7,22 @@ import os
 import re
 import subprocess
 import sys
+import time
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 
+from confluent_kafka import KafkaError
+
 from suite.checks import TIMEOUT, CheckFailed, expect, expect_in, wait_until
 from suite.clients import ROOT
 from suite.cluster import Cluster
+from suite.drill import TOPICS, Applications
 from suite.jobs import argument_parser, run_jobs
 from suite.secured import CERTIFICATE_RECIPE
 
 PAGE = re.findall(r"```\w+\n(.*?)```", (ROOT / "sq/docs/disaster-recovery.md").read_text(), re.DOTALL)
-USERS, PROPERTIES, MIRROR, FAIL_OVER, DENY, ENDS, REVERSE, SALVAGE, FAIL_BACK, MIRROR_AGAIN = PAGE
+USERS, PROPERTIES, MIRROR, SWITCH, SWITCH_BACK, FAIL_OVER, REJOIN, SALVAGE = PAGE
 CONFIG = """
 reserve_bytes = 0
 group.log_partitions = 2
@@ -83,7 +87,6 @@ class Site(ExitStack):
             flag = "--bootstrap-cluster" if node == 1 else f"--join={cluster.peer_address(1)}"
             cluster.start(node, flags=() if cluster.standalone else (flag,))
         self.wait_healthy(name)
-        self.shell(f"sq user add shop --password-file shop.password --profile {name}")
         return cluster
 
     def wait_healthy(self, name: str) -> None:
@@ -95,6 +98,7 @@ class Site(ExitStack):
 
     def open_shop(self, name: str) -> None:
         self.shell(f"""
+            sq user add shop --password-file shop.password --profile {name}
             sq topic create orders --profile {name}
             sq acl add --allow-principal User:shop --producer --consumer --topic orders --group billing --profile {name}""")
 
@@ -114,7 +118,7 @@ def fail_over_and_back(site: Site) -> None:
     site.open_shop("east")
     site.write("east", range(100))
     expect(site.read("east", "--group billing -n 40"), [*range(40)], "what the group reads first")
-    site.shell(USERS + MIRROR)
+    site.shell("sq user add former --password-file shop.password --profile east\n" + USERS + MIRROR)
     site.wait_copied("west", [*range(100)])
     preview = FAIL_OVER.splitlines()[0]
     wait_until(lambda: "billing" in site.shell("sq group list --profile west"), "the group is copied")
@@ -126,24 +130,67 @@ def fail_over_and_back(site: Site) -> None:
     east.kill(*nodes)
     west.start(*nodes)
     site.wait_healthy("west")
+    expect_in(site.attempt(preview).stderr.splitlines()[0], "may be lost")
     expect_in(site.shell(FAIL_OVER), "cannot be undone")
+    site.shell("sq user delete former --profile west")
     site.write("west", range(200, 220))
     expect(site.read("west", "--group billing -n 70"), [*range(40, 100), *range(200, 210)], "what it reads on west")
 
     east.start(*nodes)
     site.wait_healthy("east")
-    site.shell(DENY)
-    wait_until(lambda: site.read("east") == [-1], "east refuses the application")
     wait_until(lambda: "source-grew" in site.shell("sq mirror status east --profile west"), "west notices the records")
-    expect(bool(re.search(r"(?m)^orders\s+0\s+0\s+100\s", site.shell(ENDS))), True, "whether the copy ended at 100")
-    site.shell(REVERSE + SALVAGE + FAIL_BACK)
+    expect_in(
+        site.shell(REJOIN), "orders.diverged has what the new primary's orders lacks: partition 0 from offset 100"
+    )
+    wait_until(lambda: "former" not in site.shell("sq user list --profile east"), "east loses what west has revoked")
+    site.shell(SALVAGE + SWITCH_BACK)
     everything = [*range(100), *range(200, 220), *range(100, 110)]
-    site.wait_copied("east", everything)
+    expect(site.read("east"), everything, "the records after the failback")
     expect(site.read("east", "--group billing"), everything[110:], "what the group reads after the failback")
 
     site.write("east", range(300, 305))
-    site.shell(MIRROR_AGAIN)
     site.wait_copied("west", [*everything, *range(300, 305)])
+
+
+def drill(site: Site) -> None:
+    """The applications run through both switches, and restart on the other cluster after each."""
+    clusters = {"east": site.form("east"), "west": site.form("west", "undo.window_ms = 60000\n")}
+    site.shell(f"""
+        sq user add shop --password-file shop.password --profile east
+        sq acl add --allow-principal User:shop --producer --consumer --topic '*' --group '*' --transactional-id '*' --profile east
+        sq quota set producer_byte_rate=10MiB --user shop --profile east
+        sq topic create {" ".join(TOPICS[:-1])} scratch --partitions 3 --profile east
+        sq topic create {TOPICS[-1]} --partitions 3 --config cleanup.policy=compact --profile east
+        for topic in {" ".join(TOPICS[:5])}; do seq -f k:%01000g 2000 | sq produce $topic --profile east; done""")
+    site.shell(USERS + MIRROR + "sq topic delete scratch --yes --profile east")
+    settings = {
+        "security.protocol": "SASL_SSL",
+        "ssl.ca.location": str(site.directory / "ca.pem"),
+        "sasl.mechanism": "SCRAM-SHA-256",
+        "sasl.username": "shop",
+        "sasl.password": (site.directory / "shop.password").read_text().strip(),
+    }
+    applications = Applications(settings)
+
+    def ids() -> list[str]:
+        commands = (f"sq topic describe {topic} --json --profile {name}" for name in clusters for topic in TOPICS)
+        return [json.loads(site.attempt(command).stdout)["id"] for command in commands]
+
+    def addresses(name: str) -> str:
+        return ",".join(clusters[name].address(node, "SASL_SSL") for node in clusters[name].live)
+
+    wait_until(lambda: "source-deleted" in site.shell("sq mirror status east --profile west"), "west keeps scratch")
+    before = ids()
+    for name, command in (("east", SWITCH), ("west", SWITCH_BACK), ("east", "")):
+        with applications.running(addresses(name)):
+            began = time.monotonic()
+            print(site.shell(command), end="")
+            if command:
+                print(f"{time.monotonic() - began:.1f} s in all, {applications.idle_seconds():.1f} s without a write")
+    applications.check(addresses("east"))
+    wait_until(lambda: applications.is_copied(addresses("west")), "west has the records")
+    expect(applications.commit_error(addresses("west")), KafkaError.POLICY_VIOLATION, "the answer to a commit on west")
+    expect(ids(), before, "the topics' ids, which a new copy would change")
 
 
 def restore(site: Site) -> None:
@@ -183,17 +230,18 @@ def has_started(cluster: Cluster, node: int) -> bool:
     return "sq listens" in (cluster.directory / f"broker-{node}.log").read_text()
 
 
+CASES = {"drill": drill, "failback": fail_over_and_back, "restore": restore}
+
+
 def run(name: str, nodes: int, options: argparse.Namespace, directory: Path) -> None:
     with Site(options.sq, nodes, directory) as site:
-        (restore if name == "restore" else fail_over_and_back)(site)
+        CASES[name](site)
 
 
 def main() -> int:
     options = argument_parser(__doc__, jobs=1).parse_args()
     shapes = (("standalone", 1), ("cluster", 3))
-    jobs = {
-        f"{name} {shape}": partial(run, name, n, options) for name in ("failback", "restore") for shape, n in shapes
-    }
+    jobs = {f"{name} {shape}": partial(run, name, n, options) for name in CASES for shape, n in shapes}
     return run_jobs(jobs, options)
 
 

@@ -51,6 +51,7 @@ mod source_rules;
 mod state_commands;
 mod state_files;
 mod support;
+mod switch;
 mod topics;
 mod transactions;
 mod undo_commands;

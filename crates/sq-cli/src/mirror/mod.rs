@@ -3,12 +3,13 @@
 mod acls;
 mod promote;
 mod status;
+mod switch;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use sq_config::Unit;
 use sq_protocol::admin::command;
@@ -75,6 +76,11 @@ enum Command {
     Resume(Target),
     /// Wait until the source is quiet and everything is copied, and then allow writes.
     Promote(promote::PromoteArgs),
+    /// Make a standby the primary, and the primary its standby. Both must be sq clusters.
+    ///
+    /// It fences the primary, waits until records and offsets are level, promotes the standby and reverses the mirror. After a forced
+    /// promotion, it lets the old primary rejoin. Run it again if it is interrupted.
+    Switch(switch::SwitchArgs),
     /// Remove a mirror. Its promoted topics stay.
     Delete {
         #[command(flatten)]
@@ -118,6 +124,9 @@ struct Selection {
     /// The most that each broker copies in a second, such as 20MiB; 0 for no limit [default: 0].
     #[arg(long, value_name = "BYTES", value_parser = bytes)]
     bytes_per_second: Option<u64>,
+    /// Follow the users, ACLs and quotas of an sq cluster, revocations included [default: false].
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    follow_access: Option<bool>,
 }
 
 fn bytes(text: &str) -> Result<u64, String> {
@@ -129,10 +138,6 @@ fn bytes(text: &str) -> Result<u64, String> {
 impl Selection {
     fn options(self, source_config: Option<&Path>) -> Result<MirrorOptions> {
         let any = |patterns: Vec<String>| (!patterns.is_empty()).then(|| patterns.join("|"));
-        let absolute = |path| {
-            let path = std::path::absolute(path)?.into_os_string();
-            path.into_string().ok().context("the path is not UTF-8")
-        };
         Ok(MirrorOptions {
             source_config: source_config.map(absolute).transpose()?,
             // No topic name has a comma, so one can only be meant to separate names.
@@ -141,8 +146,14 @@ impl Selection {
             groups: any(self.groups),
             exclude_groups: any(self.exclude_groups),
             bytes_per_second: self.bytes_per_second,
+            follows_access: self.follow_access,
         })
     }
+}
+
+fn absolute(path: &Path) -> Result<String> {
+    let path = std::path::absolute(path)?.into_os_string();
+    path.into_string().ok().context("the path is not UTF-8")
 }
 
 /// Turns `a, b` into `a|b`, unless the pattern may have a comma in a repetition.
@@ -168,6 +179,17 @@ impl Target {
         client.patience = PATIENCE;
         let name = self.name.clone();
         Ok(Session { client, name })
+    }
+
+    /// An older broker ignores the option.
+    async fn check_access(&self, follows: Option<bool>) -> Result<()> {
+        if follows == Some(true) {
+            let options = self.call(mirror_command::Status {}).await?.options;
+            let too_old =
+                "the mirror exists, but the broker is too old for --follow-access; upgrade it";
+            ensure!(options.follows_access == follows, too_old);
+        }
+        Ok(())
     }
 
     async fn exists(&self) -> Result<bool> {
@@ -196,9 +218,11 @@ impl Session {
 }
 
 impl MirrorArgs {
-    fn broker(&self) -> &Broker {
+    fn context(&self) -> crate::Context {
         match &self.command {
-            Command::List(broker) => broker,
+            // It has two clusters, and names the right one in its advice.
+            Command::Switch(_) => crate::Context::default(),
+            Command::List(broker) => broker.context(),
             Command::Create { target, .. }
             | Command::Alter { target, .. }
             | Command::Status { target, .. }
@@ -206,12 +230,12 @@ impl MirrorArgs {
             | Command::Resume(target)
             | Command::Delete { target, .. }
             | Command::Promote(promote::PromoteArgs { target, .. })
-            | Command::CopyAcls(acls::CopyAclsArgs { target, .. }) => &target.broker,
+            | Command::CopyAcls(acls::CopyAclsArgs { target, .. }) => target.broker.context(),
         }
     }
 
     pub async fn run(self) -> ExitCode {
-        let context = self.broker().context();
+        let context = self.context();
         let mut output = String::new();
         let result = self.command.execute(self.format.get(), &mut output).await;
         context
@@ -240,10 +264,12 @@ impl Command {
                 ..
             } => {
                 let options = selection.options(Some(&source_config))?;
+                let follows_access = options.follows_access;
                 announce(
                     &target,
                     &target.call(mirror_command::Create { options }).await?,
                 );
+                target.check_access(follows_access).await?;
                 format.done("created", &target.name)
             }
             Self::Alter {
@@ -251,7 +277,9 @@ impl Command {
                 source_config,
                 selection,
             } => {
+                let follows_access = selection.follow_access;
                 alter(&target, selection.options(source_config.as_deref())?).await?;
+                target.check_access(follows_access).await?;
                 format.done("altered", &target.name)
             }
             Self::List(broker) => {
@@ -289,6 +317,7 @@ impl Command {
                 format.done("deleted", &target.name)
             }
             Self::Promote(args) => args.run(format).await?,
+            Self::Switch(args) => args.run(format).await?,
             Self::CopyAcls(args) => return args.run(format, output).await,
         };
         Ok(())

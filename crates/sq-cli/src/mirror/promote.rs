@@ -9,13 +9,13 @@ use clap::Args;
 use serde_json::json;
 use sq_protocol::admin::failure::Kind;
 use sq_protocol::admin::mirror::{MirrorStatus, PromotionStep, TopicStatus, mirror_command};
-use sq_sim::{Clock, SystemClock};
+use sq_sim::{Clock, Instant, SystemClock};
 
 use super::status::{findings, names, printable, problems, topics_table};
 use super::{Session, Target, counted, describe};
 use crate::output::{Format, note};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const NOTE_INTERVAL: Duration = Duration::from_secs(3);
 /// The most partitions that a warning lists.
 const LISTED: usize = 20;
@@ -123,7 +123,13 @@ impl PromoteArgs {
     }
 
     fn warn(&self, status: &MirrorStatus, open: &[&TopicStatus]) {
-        let mut lines = problems(status, |topic| self.selects(topic));
+        let (fenced, open): (Vec<&TopicStatus>, Vec<_>) =
+            open.iter().partition(|t| t.state == "fenced");
+        // What would be lost comes first.
+        let is_lossy = self.force && !open.is_empty();
+        let mut lines = Vec::from_iter(
+            is_lossy.then(|| lost_span(status.complete_at_ms, SystemClock.wall_ms())),
+        );
         let partitions = open
             .iter()
             .flat_map(|topic| topic.partitions.iter().map(|p| (&topic.topic, p)));
@@ -136,7 +142,7 @@ impl PromoteArgs {
                 (true, Some(end), Some(lag @ 1..)) => {
                     format!(
                         "lacks at least {}, from offset {end} on",
-                        counted(lag, "record")
+                        counted(lag, "offset")
                     )
                 }
                 (true, Some(end), _) => format!("may lack the records from offset {end} on"),
@@ -154,9 +160,8 @@ impl PromoteArgs {
                 "and {more} more; see `sq mirror status NAME --partitions`"
             ));
         }
-        if self.force && !open.is_empty() {
-            lines.push(lost_span(status.complete_at_ms, SystemClock.wall_ms()));
-            lines.insert(0, PARTIAL_TRANSACTIONS.to_owned());
+        if is_lossy {
+            lines.push(PARTIAL_TRANSACTIONS.to_owned());
             lines.extend(stopped_topics(status));
         } else if !status.groups.active_at_source.is_empty() && !open.is_empty() {
             lines.push(format!(
@@ -173,6 +178,12 @@ impl PromoteArgs {
                 names(&status.groups.moved)
             ));
         }
+        if self.force && !fenced.is_empty() {
+            lines.push(
+                "warning: this ends a switch without asking the other cluster; if that was promoted, both take writes".to_owned(),
+            );
+        }
+        lines.extend(problems(status, |topic| self.selects(topic)));
         for line in lines {
             self.target.broker.context().note(printable(&line));
         }
@@ -185,7 +196,7 @@ impl PromoteArgs {
             force: self.force,
         };
         let id = session.call(start).await?;
-        let (began, mut noted) = (SystemClock.now(), (Vec::new(), SystemClock.now()));
+        let (began, mut progress) = (SystemClock.now(), Progress::new());
         let limit = self.max_wait.map(|ms| Duration::from_millis(ms.into()));
         let mut accepts = false;
         let reason = loop {
@@ -202,29 +213,17 @@ impl PromoteArgs {
                         accepts = true;
                         continue;
                     }
-                    let lines: Vec<_> = error.to_string().lines().map(printable).collect();
-                    break lines.join("\n")
-                        + "\nCorrect these and promote again, or pass --accept-differences";
+                    break differences(&error);
                 }
                 Ok(PromotionStep::Failed(reason)) => break reason,
                 Ok(PromotionStep::Waiting(reasons)) => reasons,
                 // A broker may be restarting.
                 Err(error) => vec![describe(&error)],
             };
-            let (now, list) = (SystemClock.now(), |all: &[String]| {
-                all.iter()
-                    .fold(String::new(), |text, line| text + "\n  " + &printable(line))
-            });
-            if limit.is_some_and(|limit| now >= began + limit) {
-                break format!("timed out while waiting for:{}", list(&waiting));
+            if limit.is_some_and(|limit| SystemClock.now() >= began + limit) {
+                break format!("timed out while waiting for:{}", indented(&waiting));
             }
-            if now >= noted.1 + NOTE_INTERVAL && waiting != noted.0 && !waiting.is_empty() {
-                self.target
-                    .broker
-                    .context()
-                    .note(format_args!("waiting for:{}", list(&waiting)));
-                noted = (waiting, now);
-            }
+            progress.note(&self.target.broker.context(), waiting);
             SystemClock.sleep(POLL_INTERVAL).await;
         };
         // The last request may have finished it, and lost its answer.
@@ -237,6 +236,39 @@ impl PromoteArgs {
             ),
         }
     }
+}
+
+/// Tells the operator what a command waits for, whenever that has changed and lasts.
+pub(super) struct Progress {
+    noted: Vec<String>,
+    noted_at: Instant,
+}
+
+impl Progress {
+    pub(super) fn new() -> Self {
+        Self {
+            noted: Vec::new(),
+            noted_at: SystemClock.now(),
+        }
+    }
+
+    pub(super) fn note(&mut self, context: &crate::Context, waiting: Vec<String>) {
+        let now = SystemClock.now();
+        if now >= self.noted_at + NOTE_INTERVAL && waiting != self.noted && !waiting.is_empty() {
+            context.note(format_args!("waiting for:{}", indented(&waiting)));
+            (self.noted, self.noted_at) = (waiting, now);
+        }
+    }
+}
+
+pub(super) fn indented(lines: &[String]) -> String {
+    let add = |text: String, line: &String| text + "\n  " + printable(line).as_str();
+    lines.iter().fold(String::new(), add)
+}
+
+pub(super) fn differences(error: &anyhow::Error) -> String {
+    let lines: Vec<_> = error.to_string().lines().map(printable).collect();
+    lines.join("\n") + "\nCorrect these and promote again, or pass --accept-differences"
 }
 
 /// The time of the last complete copy, and the offsets that groups go back to, leave these topics out.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::Result;
 use sq_protocol::admin::mirror::{MirrorOptions, MirrorStatus, TopicStatus, Totals};
+use sq_protocol::admin::switch::DivergedTopic;
 
 use crate::output::{Cell, Format, Table, note};
 
@@ -116,6 +117,10 @@ pub(super) fn describe(
         ));
     }
     lines.push(filters(&status.options));
+    if status.options.follows_access == Some(true) && !status.is_promoted {
+        lines.push("users, ACLs and quotas follow the source".to_owned());
+    }
+    lines.extend(status.diverged.iter().map(divergence));
     if !status.skipped_settings.is_empty() {
         lines.push(format!(
             "skipped settings: {}",
@@ -145,6 +150,17 @@ pub(super) fn filters(options: &MirrorOptions) -> String {
         none if none.is_empty() => "filters: none".to_owned(),
         flags => format!("filters: {flags}"),
     }
+}
+
+pub(super) fn divergence(diverged: &DivergedTopic) -> String {
+    let offsets = diverged.from_offsets.iter();
+    let offsets = offsets.map(|(index, offset)| format!("partition {index} from offset {offset}"));
+    format!(
+        "{} has what the new primary's {} lacks: {}",
+        diverged.kept_as,
+        diverged.topic,
+        offsets.collect::<Vec<_>>().join(", ")
+    )
 }
 
 /// What the last promotion found.
@@ -177,7 +193,18 @@ pub(super) fn problems(status: &MirrorStatus, is_selected: impl Fn(&str) -> bool
     );
     for topic in status.topics.iter().filter(|t| is_selected(&t.topic)) {
         let name = &topic.topic;
-        lines.extend(topic.error.iter().map(|e| format!("error: {name}, {e}")));
+        if topic.state == "source-deleted" {
+            lines.push(format!(
+                "warning: the source has deleted {name}; its copy stays until you delete it, and goes on if the source undoes that"
+            ));
+        } else {
+            lines.extend(topic.error.iter().map(|e| format!("error: {name}, {e}")));
+        }
+        if topic.state == "fenced" {
+            lines.push(format!(
+                "error: {name} is read-only until the switch is finished or cancelled"
+            ));
+        }
         if topic.state == "source-grew" {
             lines.push(format!(
                 "error: the source of {name} has records that the promoted topic lacks; stop its producers"

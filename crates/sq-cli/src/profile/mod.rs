@@ -59,7 +59,7 @@ enum ProfileCommand {
     },
 }
 
-fn name(text: &str) -> Result<String, &'static str> {
+pub(crate) fn name(text: &str) -> Result<String, &'static str> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
     let is_valid = !text.is_empty() && !text.starts_with('-') && text.chars().all(is_allowed);
     let expected = "expected letters, digits, dots, underscores and, after the first, hyphens";

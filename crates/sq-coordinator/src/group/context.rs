@@ -56,6 +56,10 @@ pub trait Catalog: Send + Sync {
     fn was_absent_in(&self, _id: Uuid, _leader_epoch: i32) -> bool {
         false
     }
+    /// Whether a switch has moved the topic's groups to another cluster, whose offsets then always count.
+    fn is_standby(&self, _id: Uuid) -> bool {
+        false
+    }
     /// Whether ACLs limit the topics that a regular expression selects.
     fn is_restricted(&self) -> bool {
         false

@@ -1,12 +1,12 @@
 //! Offsets that a mirror copies from another cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use kafka_protocol::ResponseError;
 use uuid::Uuid;
 
-use super::context::{Context, ENTRY_BYTES, MAX_ID_BYTES};
+use super::context::{Context, ENTRY_BYTES, MAX_ID_BYTES, TopicPartition};
 use super::record::{Committed, ShareState};
 use super::{Groups, group_bytes};
 
@@ -122,9 +122,11 @@ impl Groups {
                 .is_some_and(|topics| topics.as_ref().is_none_or(|all| all.contains(&key.0)));
             let is_current = current.is_some_and(|current| {
                 (current.offset, &current.metadata) == (offset, &metadata)
+                    && current.is_copied
                     && current.timestamp_ms.abs_diff(cx.wall_ms) < REFRESH_MS
             });
-            if is_consumed || current.is_some_and(|current| !current.is_copied) {
+            let is_own = is_consumed || current.is_some_and(|current| !current.is_copied);
+            if is_own && !cx.topics.is_standby(key.0) {
                 has_all = false;
             } else if !is_current {
                 let committed = Committed {
@@ -165,7 +167,9 @@ impl Groups {
         let (mut changes, mut has_all) = (Vec::new(), true);
         let mut needed = group.map_or(group_bytes(id), |_| 0);
         for (key, (offset, _)) in offsets {
-            let current = group.and_then(|group| group.shares.get(key));
+            let mut current = group.and_then(|group| group.shares.get(key));
+            let is_idle = group.is_some_and(|group| group.membership.is_empty());
+            current.take_if(|own| !own.follows_source() && is_idle && cx.topics.is_standby(key.0));
             if current.is_some_and(|current| !current.follows_source()) {
                 has_all = false;
             } else if current.and_then(ShareState::position).map(|at| at.offset) != Some(*offset) {
@@ -188,6 +192,45 @@ impl Groups {
             self.write_share_state(cx, id, key, Some(state));
         }
         Ok(has_all)
+    }
+
+    /// Makes the selected groups' offsets in these topics count as copies, which ends their commits after a switch.
+    pub fn hand_over_offsets(
+        &mut self,
+        cx: &mut Context<'_>,
+        topics: &BTreeSet<Uuid>,
+        selects: &dyn Fn(&str) -> bool,
+    ) {
+        let ids = self.by_id.keys().filter(|id| selects(id));
+        for id in ids.cloned().collect::<Vec<_>>() {
+            let all = self.by_id.get(&id).into_iter().flat_map(|g| &g.offsets);
+            let own = all.filter(|(key, own)| topics.contains(&key.0) && !own.is_copied);
+            let changes = own.map(|(key, own)| {
+                let copy = Committed {
+                    is_copied: true,
+                    ..own.clone()
+                };
+                (*key, Some(copy))
+            });
+            self.write_offsets(cx, &id, changes.collect::<Vec<_>>());
+        }
+    }
+
+    /// Refuses a consumer's commit of offsets that follow the other cluster since a switch. It would be lost.
+    pub(super) fn check_not_handed_over<'a>(
+        &self,
+        cx: &Context<'_>,
+        id: &str,
+        mut keys: impl Iterator<Item = &'a TopicPartition>,
+    ) -> Result<(), ResponseError> {
+        let Some(group) = self.by_id.get(id) else {
+            return Ok(());
+        };
+        let is_copied = |key: &_| group.offsets.get(key).is_some_and(|own| own.is_copied);
+        if keys.any(|key| is_copied(key) && cx.topics.is_standby(key.0)) {
+            return Err(ResponseError::PolicyViolation);
+        }
+        Ok(())
     }
 
     /// The groups that have offsets in these partitions, with those offsets.

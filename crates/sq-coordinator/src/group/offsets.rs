@@ -289,6 +289,7 @@ impl Groups {
         let (member_id, epoch) = (&request.member_id, request.generation_id_or_member_epoch);
         if epoch >= 0 {
             cx.allow_finishing();
+            self.check_not_handed_over(cx, &request.group_id, offsets.keys())?;
         }
         match self.membership(&request.group_id) {
             Some(Membership::Share(_)) => Err(ResponseError::GroupIdNotFound),

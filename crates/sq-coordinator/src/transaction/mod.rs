@@ -175,6 +175,19 @@ impl Transactions {
         }
     }
 
+    /// Aborts the ongoing transactions that include one of these topics. Returns whether none of them lacks a marker any more.
+    pub fn abort_in(&mut self, cx: &mut Context<'_>, topics: &BTreeSet<uuid::Uuid>) -> bool {
+        let includes = |r: &&Record| r.participants.iter().any(|p| topics.contains(&p.topic()));
+        let open: Vec<_> = self.open().filter(includes).cloned().collect();
+        let is_done = open.is_empty();
+        for record in open.into_iter().filter(|r| r.phase() == Phase::Ongoing) {
+            tracing::info!(id = ?quote(&record.id), "aborting a transaction in a fenced topic");
+            let owner = record.producer;
+            self.fence(cx, record, Some(owner));
+        }
+        is_done
+    }
+
     /// Records that every participant of a transaction has its marker.
     pub fn complete(&mut self, cx: &mut Context<'_>, id: &str, number: u32) {
         let is_waiting =

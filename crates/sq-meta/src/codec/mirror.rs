@@ -3,7 +3,7 @@
 //! ```text
 //!   config     six texts: file, cluster id, topics, excluded topics, groups, excluded groups; bytes per second 8
 //!   request    count 4, each topic name, verify 1, force 1
-//!   failure    text, final 1
+//!   failure    text, kind 1
 //!   shards     count 4, each 4
 //!   change     kind 1, then
 //!     1 create, 2 alter   config
@@ -19,6 +19,8 @@
 //!    13 finish            promotion 8, number of shards 4
 //!    14 source grew       topic 16
 //!    15 evidence          a change as in `mirror_evidence.rs` (level 12)
+//!    16 fenced promotion  request (level 17)
+//!    17 switch            a change as in `mirror_switch.rs` (level 17)
 //!   table      count 4, each: name, id 8, config, paused 1, promoted 1, finished promotion 8,
 //!              promotion 1 (+ id 8, request, round 8, shards), count 4, each topic:
 //!                name, id 16, source id 16, phase 1, count 4, each partition 4 and failure,
@@ -34,22 +36,29 @@ use uuid::Uuid;
 use super::archive::{put_partition_id, read_partition_id};
 use super::lists::{read_map, read_set, read_string};
 use super::{
-    Damage, Reader, command, mirror_evidence, put_bool, put_count, put_option, put_text,
-    put_topic_id,
+    Damage, Reader, command, mirror_evidence, mirror_switch, put_bool, put_count, put_option,
+    put_text, put_topic_id,
 };
 use crate::state::mirror::{
-    CopyFailure, CopyReport, Mirror, MirrorChange, MirrorConfig, MirrorPhase, MirroredTopic,
-    Promotion, PromotionRequest,
+    CopyFailure, CopyReport, FailureKind, Mirror, MirrorChange, MirrorConfig, MirrorPhase,
+    MirroredTopic, Promotion, PromotionRequest,
 };
 
 type Table = BTreeMap<String, Arc<Mirror>>;
 
 /// By their codes.
-const PHASES: [MirrorPhase; 4] = [
+const PHASES: [MirrorPhase; 6] = [
     MirrorPhase::Adopting,
     MirrorPhase::Copying,
     MirrorPhase::Promoted,
     MirrorPhase::SourceGrew,
+    MirrorPhase::Fencing,
+    MirrorPhase::Fenced,
+];
+const FAILURE_KINDS: [FailureKind; 3] = [
+    FailureKind::Retriable,
+    FailureKind::Final,
+    FailureKind::SourceDeleted,
 ];
 
 pub(super) fn put_change(out: &mut BytesMut, change: &MirrorChange) {
@@ -87,7 +96,7 @@ pub(super) fn put_change(out: &mut BytesMut, change: &MirrorChange) {
             put_report(out, report);
         }
         MirrorChange::Promote(request) => {
-            out.put_u8(10);
+            out.put_u8(if request.is_fenced { 16 } else { 10 });
             put_request(out, request);
         }
         MirrorChange::Cancel(promotion) => {
@@ -111,6 +120,10 @@ pub(super) fn put_change(out: &mut BytesMut, change: &MirrorChange) {
         MirrorChange::Evidence(change) => {
             out.put_u8(15);
             mirror_evidence::put_change(out, change);
+        }
+        MirrorChange::Switch(change) => {
+            out.put_u8(17);
+            mirror_switch::put_change(out, change);
         }
     }
 }
@@ -136,19 +149,27 @@ pub(super) fn read_change(reader: &mut Reader<'_>) -> Result<MirrorChange, Damag
         13 => MirrorChange::Finish(reader.u64()?, reader.u32()?),
         14 => MirrorChange::SourceGrew(reader.topic_id()?),
         15 => MirrorChange::Evidence(mirror_evidence::read_change(reader)?),
+        16 => MirrorChange::Promote(PromotionRequest {
+            is_fenced: true,
+            ..read_request(reader)?
+        }),
+        17 => MirrorChange::Switch(mirror_switch::read_change(reader)?),
         _ => return Err(Damage::Content("unknown kind of change to a mirror")),
     })
 }
 
 fn put_failure(out: &mut BytesMut, failure: &CopyFailure) {
     put_text(out, &failure.reason);
-    put_bool(out, failure.is_final);
+    out.put_u8(failure.kind as u8);
 }
 
 fn read_failure(reader: &mut Reader<'_>) -> Result<CopyFailure, Damage> {
+    let unknown = Damage::Content("unknown kind of failure of a copy");
     Ok(CopyFailure {
         reason: read_string(reader)?,
-        is_final: reader.bool()?,
+        kind: *FAILURE_KINDS
+            .get(usize::from(reader.u8()?))
+            .ok_or(unknown)?,
     })
 }
 
@@ -179,7 +200,7 @@ fn read_report(reader: &mut Reader<'_>) -> Result<CopyReport, Damage> {
     })
 }
 
-fn put_config(out: &mut BytesMut, config: &MirrorConfig) {
+pub(super) fn put_config(out: &mut BytesMut, config: &MirrorConfig) {
     put_text(out, &config.source_config);
     put_text(out, &config.source_cluster_id);
     put_text(out, &config.topics);
@@ -189,7 +210,7 @@ fn put_config(out: &mut BytesMut, config: &MirrorConfig) {
     out.put_u64(config.bytes_per_second);
 }
 
-fn read_config(reader: &mut Reader<'_>) -> Result<MirrorConfig, Damage> {
+pub(super) fn read_config(reader: &mut Reader<'_>) -> Result<MirrorConfig, Damage> {
     Ok(MirrorConfig {
         source_config: read_string(reader)?,
         source_cluster_id: read_string(reader)?,
@@ -215,6 +236,7 @@ fn read_request(reader: &mut Reader<'_>) -> Result<PromotionRequest, Damage> {
         topics: read_set(reader, Reader::topic_name)?,
         verify: reader.bool()?,
         force: reader.bool()?,
+        is_fenced: false,
     })
 }
 
@@ -265,7 +287,7 @@ pub(super) fn read_table(reader: &mut Reader<'_>) -> Result<Table, Damage> {
                 })
             })?,
             topics: read_map(reader, Reader::topic_name, read_topic)?,
-            evidence: None,
+            ..Mirror::default()
         }))
     })
 }
@@ -279,11 +301,19 @@ fn put_topic(out: &mut BytesMut, topic: &MirroredTopic) {
         out.put_u32(*partition);
         put_failure(out, failure);
     }
-    put_count(out, topic.ends.len());
-    for (partition, end) in &topic.ends {
+    put_offsets(out, &topic.ends);
+}
+
+pub(super) fn put_offsets(out: &mut BytesMut, offsets: &BTreeMap<u32, u64>) {
+    put_count(out, offsets.len());
+    for (partition, offset) in offsets {
         out.put_u32(*partition);
-        out.put_u64(*end);
+        out.put_u64(*offset);
     }
+}
+
+pub(super) fn read_offsets(reader: &mut Reader<'_>) -> Result<BTreeMap<u32, u64>, Damage> {
+    read_map(reader, Reader::u32, Reader::u64)
 }
 
 fn read_topic(reader: &mut Reader<'_>) -> Result<Arc<MirroredTopic>, Damage> {
@@ -293,10 +323,11 @@ fn read_topic(reader: &mut Reader<'_>) -> Result<Arc<MirroredTopic>, Damage> {
         source_id: read_uuid(reader)?,
         phase: *PHASES.get(usize::from(reader.u8()?)).ok_or(unknown)?,
         failures: read_map(reader, Reader::u32, read_failure)?,
-        ends: read_map(reader, Reader::u32, Reader::u64)?,
+        ends: read_offsets(reader)?,
+        forks: BTreeMap::new(),
     }))
 }
 
-fn read_uuid(reader: &mut Reader<'_>) -> Result<Uuid, Damage> {
+pub(super) fn read_uuid(reader: &mut Reader<'_>) -> Result<Uuid, Damage> {
     reader.u128().map(Uuid::from_u128)
 }

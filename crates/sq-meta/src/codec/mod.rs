@@ -13,6 +13,7 @@ mod lists;
 mod losses;
 mod mirror;
 mod mirror_evidence;
+mod mirror_switch;
 pub mod operation;
 mod overrides;
 mod placement;

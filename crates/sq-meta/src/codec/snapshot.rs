@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   0  magic "SQMS"          4
-//!   4  version = 1 to 17     2
+//!   4  version = 1 to 19     2
 //!   6  zero                  2
 //!   8  revision              8
 //!  16  next producer id      8
@@ -42,6 +42,7 @@
 //!   …  deletion times (v16)      as in `undo.rs`
 //!   …  returns (v17)             as in `returns.rs`
 //!   …  cuts (v18)                as in `cuts.rs`
+//!   …  switches (v19)            as in `mirror_switch.rs`
 //!   …  CRC-32 of all before  4   ends the snapshot
 //! ```
 
@@ -54,8 +55,8 @@ use super::command::{put_broker, put_configs, read_broker, read_configs};
 use super::operation::{put_member_state, put_proposal_id, read_member_state, read_proposal_id};
 use super::{
     Damage, Reader, access, archive, claims, cuts, features, lineage, losses, mirror,
-    mirror_evidence, overrides, placement, put_bool, put_count, put_option, put_replicas, put_text,
-    put_topic_id, reassignment, returns, tier, undo,
+    mirror_evidence, mirror_switch, overrides, placement, put_bool, put_count, put_option,
+    put_replicas, put_text, put_topic_id, reassignment, returns, tier, undo,
 };
 use crate::ids::{BrokerId, SegmentId};
 use crate::state::change::PLACEMENT_LEVEL;
@@ -90,8 +91,9 @@ const LOSSES_VERSION: u16 = 15;
 const TIMES_VERSION: u16 = 16;
 const RETURNS_VERSION: u16 = 17;
 const CUTS_VERSION: u16 = 18;
+const SWITCH_VERSION: u16 = 19;
 /// The newest version that [`decode`] reads.
-pub const NEWEST_VERSION: u16 = CUTS_VERSION;
+pub const NEWEST_VERSION: u16 = SWITCH_VERSION;
 const CRC_LEN: usize = 4;
 
 /// The shortest encoding of a segment.
@@ -202,6 +204,9 @@ fn put_state(out: &mut BytesMut, state: &MetaState, drain: Drain<'_>) {
     if version >= CUTS_VERSION {
         cuts::put_table(out, &state.cuts, drain);
     }
+    if version >= SWITCH_VERSION {
+        mirror_switch::put_table(out, &state.mirrors);
+    }
 }
 
 fn version_for(state: &MetaState) -> u16 {
@@ -209,7 +214,9 @@ fn version_for(state: &MetaState) -> u16 {
     let has_defaults = !state.defaults.is_empty() || !state.reported_defaults.is_empty();
     // An older version would restore such an ACL and never match it, even if it denies.
     let has_cidr_hosts = state.access.acls().any(|acl| acl.host.contains('/'));
-    if state.cuts != Cuts::default() {
+    if state.mirrors.values().any(|m| m.needs_switch_table()) {
+        SWITCH_VERSION
+    } else if state.cuts != Cuts::default() {
         CUTS_VERSION
     } else if !state.returns.is_empty() {
         RETURNS_VERSION
@@ -401,6 +408,9 @@ pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
     }
     if version >= CUTS_VERSION {
         state.cuts = cuts::read_table(&mut reader)?;
+    }
+    if version >= SWITCH_VERSION {
+        mirror_switch::read_table(&mut reader, &mut state.mirrors)?;
     }
     if version != version_for(&state) {
         return Err(Damage::Content(

@@ -34,6 +34,9 @@ pub enum Feature {
     /// The `policy.*` settings as overrides, a topic's [owner](super::owners::OWNER_KEY), and
     /// [`Guard::Partitions`](super::change::Guard::Partitions).
     TopicPolicies,
+    /// [`SwitchChange`](super::mirror_switch::SwitchChange), fenced promotions, the failure of a topic that is deleted at the
+    /// source, and snapshot version 19.
+    MirrorSwitches,
 }
 
 impl Feature {
@@ -49,6 +52,7 @@ impl Feature {
         Self::DeletionTimes,
         Self::CacheRing,
         Self::TopicPolicies,
+        Self::MirrorSwitches,
     ];
 
     /// The level from which it may be used.
@@ -62,7 +66,8 @@ impl Feature {
             | Self::StoredSwaps
             | Self::DeletionTimes
             | Self::CacheRing
-            | Self::TopicPolicies => 17,
+            | Self::TopicPolicies
+            | Self::MirrorSwitches => 17,
         }
     }
 
@@ -86,6 +91,9 @@ impl Feature {
             }
             Self::TopicPolicies => {
                 "topic policies that change without a restart, and a cap on each user's partitions"
+            }
+            Self::MirrorSwitches => {
+                "switches between a primary and its standby, and mirrors that follow users, ACLs and quotas"
             }
         }
     }

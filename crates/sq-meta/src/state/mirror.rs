@@ -16,6 +16,7 @@ use uuid::Uuid;
 
 use super::command::NewTopic;
 use super::mirror_evidence::{Evidence, EvidenceChange, TopicEvidence};
+use super::mirror_switch::{Diverged, SwitchChange};
 use super::{MetaState, Topic};
 use crate::ids::{PartitionId, TopicId};
 use crate::state::outcome::Rejection;
@@ -58,6 +59,12 @@ pub struct Mirror {
     pub finished_promotion: u64,
     /// What it has followed and missed.
     pub evidence: Option<Arc<Evidence>>,
+    /// If a switch has created it, the source's mirror that it replaces.
+    pub reverses: Option<String>,
+    /// The topics that the switch has renamed.
+    pub diverged: BTreeMap<TopicId, Arc<Diverged>>,
+    /// If it follows users, ACLs and quotas, a hash of each that the source has had. Only those are ever removed.
+    pub followed_access: Option<Arc<BTreeSet<u64>>>,
 }
 
 /// A topic of a mirror.
@@ -73,6 +80,8 @@ pub struct MirroredTopic {
     pub failures: BTreeMap<u32, CopyFailure>,
     /// The final end offsets that leaders have recorded.
     pub ends: BTreeMap<u32, u64>,
+    /// Where a forced promotion has left partitions that may differ from the source before their final ends.
+    pub forks: BTreeMap<u32, u64>,
 }
 
 /// Why the copy of a partition has stopped.
@@ -80,8 +89,19 @@ pub struct MirroredTopic {
 pub struct CopyFailure {
     /// With the offset and the remedy.
     pub reason: String,
-    /// Whether it outlasts [`MirrorChange::Resume`].
-    pub is_final: bool,
+    /// What follows from it.
+    pub kind: FailureKind,
+}
+
+/// What follows from a [`CopyFailure`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FailureKind {
+    /// [`MirrorChange::Resume`] tries again.
+    Retriable,
+    /// It outlasts that.
+    Final,
+    /// The source has deleted the topic. That holds up no promotion.
+    SourceDeleted,
 }
 
 /// How far a mirrored topic is.
@@ -95,6 +115,10 @@ pub enum MirrorPhase {
     Promoted,
     /// It is an ordinary topic, and the source has records beyond its final ends.
     SourceGrew,
+    /// A switch has made it refuse producers. Earlier writes and markers may still arrive.
+    Fencing,
+    /// It has its final ends, and waits for the other cluster's promotion.
+    Fenced,
 }
 
 /// A promotion in progress.
@@ -119,6 +143,15 @@ pub struct PromotionRequest {
     pub verify: bool,
     /// Whether the source is not asked at all.
     pub force: bool,
+    /// Whether it is part of a switch, which has fenced the source. `topics` then lists all that the mirror had.
+    pub is_fenced: bool,
+}
+
+impl PromotionRequest {
+    /// Whether it is meant for the whole mirror.
+    pub fn is_whole(&self) -> bool {
+        self.topics.is_empty() || self.is_fenced
+    }
 }
 
 /// A change to a mirror. One that the state does not allow is a conflict.
@@ -153,6 +186,7 @@ pub enum MirrorChange {
     /// Records that the source of a promoted topic has grown.
     SourceGrew(TopicId),
     Evidence(EvidenceChange),
+    Switch(SwitchChange),
 }
 
 /// What the leader of a mirrored partition reports.
@@ -175,6 +209,36 @@ impl MirrorPhase {
     /// Whether producers may write.
     pub fn is_promoted(self) -> bool {
         matches!(self, Self::Promoted | Self::SourceGrew)
+    }
+
+    /// Whether nobody may write, not even the copy.
+    pub fn is_fenced(self) -> bool {
+        matches!(self, Self::Fencing | Self::Fenced)
+    }
+}
+
+impl MirroredTopic {
+    /// A topic without failures or ends.
+    pub fn new(id: TopicId, source_id: Uuid, phase: MirrorPhase) -> Self {
+        Self {
+            id,
+            source_id,
+            phase,
+            failures: BTreeMap::new(),
+            ends: BTreeMap::new(),
+            forks: BTreeMap::new(),
+        }
+    }
+
+    /// Whether a leader has seen that the source has deleted it.
+    pub fn is_source_deleted(&self) -> bool {
+        self.failures.len() > self.faults().count()
+    }
+
+    /// The failures that need the operator.
+    pub fn faults(&self) -> impl Iterator<Item = (&u32, &CopyFailure)> {
+        let all = self.failures.iter();
+        all.filter(|(_, failure)| failure.kind != FailureKind::SourceDeleted)
     }
 }
 
@@ -200,7 +264,7 @@ impl Mirror {
             self.promoting().all(|(_, topic)| {
                 let count = state.topic(topic.id).map(|stored| stored.partitions.len());
                 count == Some(topic.ends.len())
-                    || promotion.request.force && topic.phase == MirrorPhase::Adopting
+                    || promotion.request.force && topic.phase != MirrorPhase::Copying
             })
         })
     }
@@ -211,16 +275,22 @@ impl Mirror {
     }
 
     fn set_promotion(&mut self, promotion: Option<Promotion>) {
+        // It compares the copy with the source, so an earlier, forced one no longer counts.
+        let compares = promotion.as_ref().is_some_and(|p| !p.request.force);
         self.promotion = promotion;
-        for topic in self.topics.values_mut() {
-            if !topic.phase.is_promoted() && !topic.ends.is_empty() {
+        let copies = self.topics.values_mut();
+        for topic in copies.filter(|topic| topic.phase == MirrorPhase::Copying) {
+            if !topic.ends.is_empty() {
                 Arc::make_mut(topic).ends.clear();
+            }
+            if compares && !topic.forks.is_empty() && topic.failures.is_empty() {
+                Arc::make_mut(topic).forks.clear();
             }
         }
     }
 }
 
-fn require(holds: bool) -> Result<(), Rejection> {
+pub(super) fn require(holds: bool) -> Result<(), Rejection> {
     holds.then_some(()).ok_or(Rejection::Conflict)
 }
 
@@ -271,19 +341,36 @@ impl MetaState {
         }
     }
 
-    fn edit_mirror(&mut self, name: &str, edit: impl FnOnce(&mut Mirror)) {
+    pub(super) fn edit_mirrored(
+        &mut self,
+        name: &str,
+        stored: &Topic,
+        edit: impl FnOnce(&mut MirroredTopic),
+    ) {
+        self.edit_mirror(name, |mirror| {
+            if let Some(topic) = mirror.topic_mut(stored) {
+                edit(topic);
+            }
+        });
+    }
+
+    pub(super) fn edit_mirror(&mut self, name: &str, edit: impl FnOnce(&mut Mirror)) {
         if let Some(mirror) = self.mirrors.get_mut(name) {
             edit(Arc::make_mut(mirror));
         }
     }
 
-    fn mirror(&self, name: &str) -> Result<&Mirror, Rejection> {
+    pub(super) fn mirror(&self, name: &str) -> Result<&Mirror, Rejection> {
         let mirror = self.mirrors.get(name);
         mirror.map(Arc::as_ref).ok_or(Rejection::Conflict)
     }
 
     /// A topic, and its entry in a mirror.
-    fn mirrored(&self, name: &str, id: TopicId) -> Result<(Arc<Topic>, &MirroredTopic), Rejection> {
+    pub(super) fn mirrored(
+        &self,
+        name: &str,
+        id: TopicId,
+    ) -> Result<(Arc<Topic>, &MirroredTopic), Rejection> {
         let stored = self.topic(id).ok_or(Rejection::UnknownTopic(id))?;
         let listed = self.mirror(name)?.topics.get(&stored.name);
         let listed = listed.filter(|listed| listed.id == id);
@@ -329,7 +416,7 @@ impl MetaState {
                     for topic in failed.filter(|topic| !topic.failures.is_empty()) {
                         Arc::make_mut(topic)
                             .failures
-                            .retain(|_, failure| failure.is_final);
+                            .retain(|_, failure| failure.kind == FailureKind::Final);
                     }
                 });
             }
@@ -365,8 +452,9 @@ impl MetaState {
             MirrorChange::Finish(id, shards) => return self.finish_promotion(name, *id, *shards),
             MirrorChange::SourceGrew(id) => self.source_grew(name, *id)?,
             MirrorChange::Evidence(change) => self.change_evidence(name, change)?,
+            MirrorChange::Switch(change) => self.change_switch(name, change)?,
         }
-        self.revision = revision;
+        self.revision = self.revision.max(revision);
         Ok(())
     }
 
@@ -416,14 +504,14 @@ impl MetaState {
         }
     }
 
-    fn list(&mut self, name: &str, topic: TopicName, ids: (TopicId, Uuid), phase: MirrorPhase) {
-        let listed = MirroredTopic {
-            id: ids.0,
-            source_id: ids.1,
-            phase,
-            failures: BTreeMap::new(),
-            ends: BTreeMap::new(),
-        };
+    pub(super) fn list(
+        &mut self,
+        name: &str,
+        topic: TopicName,
+        ids: (TopicId, Uuid),
+        phase: MirrorPhase,
+    ) {
+        let listed = MirroredTopic::new(ids.0, ids.1, phase);
         self.edit_mirror(name, |m| drop(m.topics.insert(topic, Arc::new(listed))));
     }
 
@@ -479,7 +567,7 @@ impl MetaState {
         let end = match report {
             CopyReport::Ended { promotion, offset } => {
                 let current = self.mirror(name)?.promotion_of(&stored.name);
-                let has_failed = listed.failures.contains_key(&id.partition);
+                let has_failed = listed.faults().any(|(index, _)| *index == id.partition);
                 require(current.is_some_and(|current| {
                     current.id == *promotion && (current.request.force || !has_failed)
                 }))?;
@@ -515,7 +603,9 @@ impl MetaState {
         let promotion = self.promotion(name)?;
         require(promotion.id == id && mirror.has_all_ends(self))?;
         require((0..shards).all(|shard| promotion.shards.contains(&shard)))?;
-        let is_whole = promotion.request.topics.is_empty();
+        // A topic may have joined since a fenced promotion listed them.
+        let open = mirror.topics.values().filter(|t| !t.phase.is_promoted());
+        let is_whole = promotion.request.is_whole() && open.count() == mirror.promoting().count();
         let (round, is_forced) = (promotion.round, promotion.request.force);
         let promoted = mirror.promoting().filter_map(|(_, t)| self.topic(t.id));
         let promoted: Vec<_> = promoted.cloned().collect();

@@ -26,6 +26,7 @@ pub(crate) mod losses;
 mod member;
 pub(crate) mod mirror;
 pub(crate) mod mirror_evidence;
+pub(crate) mod mirror_switch;
 pub(crate) mod operation;
 pub(crate) mod outcome;
 pub(crate) mod overrides;

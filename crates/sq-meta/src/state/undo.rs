@@ -241,7 +241,12 @@ impl MetaState {
         }
     }
 
-    fn hold_topic(&mut self, id: TopicId, name: &TopicName, time_ms: u64) -> Result<(), Rejection> {
+    pub(super) fn hold_topic(
+        &mut self,
+        id: TopicId,
+        name: &TopicName,
+        time_ms: u64,
+    ) -> Result<(), Rejection> {
         if self.undo.topics.contains_key(&id) {
             return Ok(());
         }
@@ -280,7 +285,7 @@ impl MetaState {
         Ok(())
     }
 
-    fn restore_topic(
+    pub(super) fn restore_topic(
         &mut self,
         id: TopicId,
         name: &TopicName,

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use sq_meta::codec::{operation, snapshot};
 use sq_meta::{
-    BrokerId, CopyFailure, CopyReport, EvidenceChange, Finding, Mirror, MirrorChange, MirrorConfig,
-    MirrorPhase, NewPartition, Operation, PartitionEvidence, PartitionId, PromotionRequest,
+    BrokerId, CopyFailure, CopyReport, EvidenceChange, FailureKind, Finding, Mirror, MirrorChange,
+    MirrorConfig, MirrorPhase, NewPartition, Operation, PartitionEvidence, PartitionId,
+    PromotionRequest, SwitchChange,
 };
 use uuid::Uuid;
 
@@ -113,7 +114,7 @@ fn only_a_forced_promotion_passes_a_failure_and_a_new_one_starts_over() {
     assert!(end(cluster, 2, id) && end(cluster, 3, id));
     let failure = CopyFailure {
         reason: "why".into(),
-        is_final: true,
+        kind: FailureKind::Final,
     };
     assert!(change(cluster, report(2, 0, CopyReport::Failed(failure))));
     assert!(change(cluster, MirrorChange::Resume));
@@ -123,6 +124,7 @@ fn only_a_forced_promotion_passes_a_failure_and_a_new_one_starts_over() {
     let forced = PromotionRequest {
         topics: [new_topic(2, "a", vec![]).name].into(),
         force: true,
+        is_fenced: false,
         verify: false,
     };
     let id = promote(cluster, forced);
@@ -225,4 +227,75 @@ fn evidence_is_stored_only_once_reported_and_only_by_the_leader() {
     assert_eq!(evidence.accepted, [Finding::Note("kept".into())].into());
     assert_eq!(*evidence.groups, ["g".into()].into());
     assert_eq!(evidence.partition(&name, 0).missed, 9);
+}
+
+#[test]
+fn a_fenced_topic_rejoins_or_is_renamed_only_once_it_has_settled() {
+    let cluster = &mut Cluster::new();
+    let switch = |cluster: &mut Cluster, step| change(cluster, MirrorChange::Switch(step));
+    let (id, old_name) = (
+        topic_id(1),
+        cluster.meta.topic(topic_id(1)).unwrap().name.clone(),
+    );
+    let fence = |other: &str| {
+        let topics = [(id, Uuid::from_u128(9))].into();
+        SwitchChange::Fence(MirrorConfig::default(), other.into(), topics)
+    };
+    let settled = || SwitchChange::Settled(id, [(0, 7)].into());
+    let diverge =
+        |name| SwitchChange::Diverge(id, new_topic(9, name, vec![]).name, [(0, 5)].into());
+    assert!(switch(cluster, fence("east")) && switch(cluster, fence("east")));
+    assert!(is_mirrored(cluster, 1) && mirror(cluster).is_paused);
+    for early in [fence("other"), SwitchChange::Rejoin(id), diverge("kept")] {
+        assert!(!switch(cluster, early));
+    }
+    assert!(!change(cluster, MirrorChange::Delete));
+    assert!(switch(cluster, SwitchChange::Release(id)) && !is_mirrored(cluster, 1));
+    assert!(switch(cluster, fence("east")) && switch(cluster, settled()));
+
+    let fenced = cluster.meta.clone();
+    assert!(switch(cluster, SwitchChange::Rejoin(id)));
+    assert_eq!(
+        mirror(cluster).topics[&old_name].phase,
+        MirrorPhase::Copying
+    );
+    for late in [SwitchChange::Release(id), settled(), diverge("kept")] {
+        assert!(!switch(cluster, late));
+    }
+
+    cluster.meta = fenced;
+    assert!(!switch(cluster, diverge(old_name.as_str())));
+    assert!(switch(cluster, diverge("kept")) && switch(cluster, diverge("kept")));
+    assert_eq!(cluster.meta.topic(id).unwrap().name.as_str(), "kept");
+    assert!(cluster.meta.undo().topics.is_empty() && !is_mirrored(cluster, 1));
+    assert_eq!(mirror(cluster).diverged[&id].name, old_name);
+}
+
+#[test]
+fn a_fenced_promotion_leaves_out_a_later_topic_and_waits_for_no_deleted_one() {
+    let cluster = &mut mirroring();
+    let deleted = CopyFailure {
+        reason: "deleted".into(),
+        kind: FailureKind::SourceDeleted,
+    };
+    let (topic, partition) = (topic_id(2), 0);
+    for step in [
+        report(3, 0, CopyReport::Failed(deleted)),
+        MirrorChange::Switch(SwitchChange::Fork(PartitionId { topic, partition }, 0, 4)),
+        MirrorChange::Switch(SwitchChange::FollowAccess(true)),
+        MirrorChange::Switch(SwitchChange::Followed([1, 2].into(), [1].into())),
+    ] {
+        assert!(change(cluster, step));
+    }
+    assert_eq!(mirror(cluster).followed_access, Some(Arc::new([2].into())));
+    let request = PromotionRequest {
+        topics: mirror(cluster).topics.keys().cloned().collect(),
+        is_fenced: true,
+        ..PromotionRequest::default()
+    };
+    let id = promote(cluster, request);
+    assert!(mirror(cluster).topics["a"].forks.is_empty());
+    assert!(change(cluster, create(4, "c")) && end(cluster, 2, id) && end(cluster, 3, id));
+    assert!(change(cluster, MirrorChange::Finish(id, 0)));
+    assert!(!is_mirrored(cluster, 3) && is_mirrored(cluster, 4) && !mirror(cluster).is_promoted);
 }

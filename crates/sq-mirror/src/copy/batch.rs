@@ -273,7 +273,8 @@ impl Comparison {
                 }
                 _ => true,
             },
-            None => self.is_compacted,
+            // A source that is itself a copy may have a gap in place of an aborted batch.
+            None => self.is_compacted || is_committed == Some(false),
         };
         let outcome = is_committed.or(source.as_ref().and_then(|source| source.is_committed));
         self.pair(
@@ -316,9 +317,13 @@ impl Comparison {
             let is_control = header.attributes.is_control();
             Some((header.producer_id, header.base_sequence, is_control))
         };
-        let is_equal = |bytes: &Bytes| bytes.get(MAGIC_AT..) == local.get(MAGIC_AT..);
-        if is_equal(source)
-            || is_committed && without_transaction(source).as_ref().is_some_and(is_equal)
+        let is_equal = |a: &Bytes, b: &Bytes| a.get(MAGIC_AT..) == b.get(MAGIC_AT..);
+        // After a switch the local batch is the original, and the source has its copy.
+        let as_copied = || convert(&BatchHeader::parse(local)?, local.clone()).ok()?;
+        if is_equal(source, local)
+            || is_committed && without_transaction(source).is_some_and(|s| is_equal(&s, local))
+            || as_copied().is_some_and(|(copy, _)| is_equal(source, &copy))
+            || without_transaction(local).is_some_and(|copy| is_equal(source, &copy))
         {
             return true;
         }

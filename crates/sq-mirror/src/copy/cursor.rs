@@ -286,9 +286,9 @@ impl Cursor {
     }
 
     /// Keeps offsets that were skipped rather than copied out of the rate.
-    pub(crate) fn skipped_to(&mut self, start: u64) {
+    pub(crate) fn skipped(&mut self, offsets: u64) {
         for (_, end) in &mut self.samples {
-            *end = start.max(*end);
+            *end = end.saturating_add(offsets);
         }
     }
 

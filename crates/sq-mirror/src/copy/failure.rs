@@ -1,5 +1,7 @@
 //! The reasons for which the copy of a partition stops until the operator acts, or a deleted topic returns at the source.
 
+use sq_meta::FailureKind;
+
 const COPY_AGAIN: &str =
     "delete the topic on this cluster, not at the source, and the mirror copies it again";
 
@@ -64,17 +66,18 @@ pub(crate) enum Failure {
 }
 
 impl Failure {
-    /// Whether a retry might overlook it.
-    pub(crate) fn is_final(&self) -> bool {
-        matches!(
-            self,
+    pub(crate) fn kind(&self) -> FailureKind {
+        match self {
+            // A retry might overlook these.
             Self::Differs(_)
-                | Self::OtherOutcome(_)
-                | Self::LacksValue(_)
-                | Self::ExtraValue(_)
-                | Self::Compacted(_)
-                | Self::MayLackMarker(_)
-                | Self::MayLackTombstone(_)
-        )
+            | Self::OtherOutcome(_)
+            | Self::LacksValue(_)
+            | Self::ExtraValue(_)
+            | Self::Compacted(_)
+            | Self::MayLackMarker(_)
+            | Self::MayLackTombstone(_) => FailureKind::Final,
+            Self::Deleted(..) => FailureKind::SourceDeleted,
+            _ => FailureKind::Retriable,
+        }
     }
 }

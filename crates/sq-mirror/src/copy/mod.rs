@@ -269,7 +269,7 @@ async fn probe(cx: &Context, mut slots: Vec<Slot>) -> (Vec<Slot>, Returned) {
     let (topics, mut has_returned) = (topics.unwrap_or_default(), false);
     for slot in &mut slots {
         let topic = topics.get(slot.topic.as_str());
-        has_returned |= topic.is_some_and(|topic| slot.has_returned(topic));
+        has_returned |= topic.is_some_and(|topic| slot.has_returned(cx, topic));
     }
     if has_returned && cx.mirror().is_ok_and(|mirror| !mirror.is_paused) {
         tracing::info!(

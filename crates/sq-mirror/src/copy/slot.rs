@@ -8,8 +8,8 @@ use anyhow::{Context as _, Result};
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use sq_meta::{
-    CopyFailure, CopyReport, EvidenceChange, Hidden, Mirror, MirrorChange, MirrorPhase,
-    PartitionEvidence, PartitionId,
+    CopyFailure, CopyReport, EvidenceChange, FailureKind, Feature, Hidden, Mirror, MirrorChange,
+    MirrorPhase, PartitionEvidence, PartitionId, SwitchChange,
 };
 use sq_partition::NewBatch;
 use sq_protocol::admin::mirror::PartitionStatus;
@@ -60,7 +60,7 @@ pub(super) enum Order {
     Probe,
     /// With the id of a promotion and whether that verifies, and the final end if one is recorded.
     Copy(Option<(u64, bool)>, Option<u64>),
-    /// Stop for this forced promotion.
+    /// Stop for this promotion, without asking the source.
     Force(u64),
 }
 
@@ -99,6 +99,15 @@ fn obstacle(cursor: &Cursor, position: &Position, quiet_ms: u64) -> Option<&'sta
     let lost_marker = "the copy has an open transaction whose marker the source has removed";
     let obstacle = cursor.obstacle(position.offsets.end, quiet_ms);
     obstacle.or(position.has_open_transaction.then_some(lost_marker))
+}
+
+/// A source that is fenced need not be watched for writes.
+fn quiet_ms(cx: &Context) -> u64 {
+    let is_fenced = |m: Arc<Mirror>| m.promotion.as_ref().is_some_and(|p| p.request.is_fenced);
+    if cx.mirror().is_ok_and(is_fenced) {
+        return 0;
+    }
+    cx.env.settings.quiet_ms
 }
 
 impl Slot {
@@ -187,7 +196,7 @@ impl Slot {
 
     pub(super) fn observation(&self, cx: &Context) -> Observation {
         let (cursor, Range { start, end }) = (self.cursor.clone(), self.position.offsets.clone());
-        let obstacle = obstacle(&cursor, &self.position, cx.env.settings.quiet_ms);
+        let obstacle = obstacle(&cursor, &self.position, quiet_ms(cx));
         let status = PartitionStatus {
             partition: self.id.partition,
             start_offset: Some(start),
@@ -228,13 +237,14 @@ impl Slot {
             return Order::Leave;
         };
         let end = topic.ends.get(&self.id.partition).copied();
-        let failure = topic.failures.get(&self.id.partition);
+        let failure = topic.failures.get(&self.id.partition).map(|f| f.kind);
+        let is_deleted = failure == Some(FailureKind::SourceDeleted);
         match mirror.promotion_of(&self.topic) {
-            Some(promotion) if promotion.request.force => match end {
+            Some(promotion) if promotion.request.force || is_deleted => match end {
                 None => Order::Force(promotion.id),
                 Some(_) => Order::Wait,
             },
-            _ if mirror.is_paused || failure.is_some_and(|failure| failure.is_final) => Order::Wait,
+            _ if mirror.is_paused || failure == Some(FailureKind::Final) => Order::Wait,
             // Without topic ids, a topic that returns looks like a new one.
             _ if failure.is_some() && self.source_id.is_nil() => Order::Wait,
             _ if failure.is_some() => Order::Probe,
@@ -280,9 +290,16 @@ impl Slot {
         order
     }
 
-    /// Takes the source's answer for a [probe](Order::Probe). Returns whether the deleted topic is back.
-    pub(super) fn has_returned(&mut self, topic: &MetadataResponseTopic) -> bool {
+    /// Takes the source's answer for a [probe](Order::Probe). Returns whether the deleted topic is back, or has a successor.
+    pub(super) fn has_returned(&mut self, cx: &Context, topic: &MetadataResponseTopic) -> bool {
         let is_found = topic.error_code == 0 && !topic.topic_id.is_nil();
+        let listed = cx
+            .mirror()
+            .ok()
+            .and_then(|m| m.topics.get(&self.topic).cloned());
+        if is_found && listed.is_some_and(|listed| listed.is_source_deleted()) {
+            return true;
+        }
         self.was_gone |= is_found && topic.topic_id != self.source_id
             || topic.error_code == ResponseError::UnknownTopicOrPartition.code();
         self.was_gone && is_found && topic.topic_id == self.source_id
@@ -306,11 +323,24 @@ impl Slot {
         let (mirror, topic, partition) = (&cx.name, self.topic.as_str(), self.id.partition);
         let reason = describe(error);
         if let Some(failure) = error.downcast_ref::<Failure>() {
-            tracing::error!(mirror, topic, partition, reason, "the copy has stopped");
+            let kind = match failure.kind() {
+                // Without a topic id, a return could not be told from a new topic.
+                FailureKind::SourceDeleted
+                    if self.source_id.is_nil() || !cx.has(Feature::MirrorSwitches) =>
+                {
+                    FailureKind::Retriable
+                }
+                kind => kind,
+            };
+            if kind == FailureKind::SourceDeleted {
+                tracing::warn!(mirror, topic, partition, "the source has deleted the topic");
+            } else {
+                tracing::error!(mirror, topic, partition, reason, "the copy has stopped");
+            }
             self.was_gone = matches!(failure, Failure::Deleted(..) | Failure::Recreated(_));
             self.report = Some(CopyReport::Failed(CopyFailure {
                 reason: reason.clone(),
-                is_final: failure.is_final(),
+                kind,
             }));
         }
         self.error = Some(reason);
@@ -358,10 +388,12 @@ impl Slot {
         }
         let new_end = plan.new.last().map_or(end, |last| last.offsets.end);
         self.record_gaps(cx, &plan).await?;
+        let gaps = plan.new.iter().filter(|batch| batch.is_empty());
+        let skipped = gaps.map(|gap| gap.offsets.end - gap.offsets.start).sum();
         self.append(cx, plan.new, response_bytes).await?;
+        self.cursor.skipped(skipped);
         if let Some(start) = plan.delete_before {
             self.log.delete_before(start).await?;
-            self.cursor.skipped_to(start);
         }
         self.follow_undo(cx, answer.offsets.start).await?;
         self.cursor.done(plan.next, new_end);
@@ -375,7 +407,7 @@ impl Slot {
         }
         if let Some((id, _)) = promotion.filter(|(id, _)| self.promotion == Some(*id))
             && final_end.is_none()
-            && obstacle(&self.cursor, &self.position, env.settings.quiet_ms).is_none()
+            && obstacle(&self.cursor, &self.position, quiet_ms(cx)).is_none()
         {
             self.conclude(cx, id, is_compacted).await?;
         }
@@ -546,6 +578,7 @@ impl Slot {
 
     /// Ends the copy where it is, without asking the source.
     pub(super) async fn force(&mut self, cx: &Context, promotion: u64) -> Result<()> {
+        self.record_fork(cx).await?;
         if let Some(from) = self.position.open_from() {
             let text = format!(
                 "the transactions that were open from offset {from} on are aborted, although the source may have committed them"
@@ -576,6 +609,23 @@ impl Slot {
             end -= 1;
         }
         self.end(promotion, end).await
+    }
+
+    /// Stores where the copy may begin to differ from the source, if that is before its end. A promotion forgets the failures.
+    async fn record_fork(&self, cx: &Context) -> Result<()> {
+        let (index, listed) = (
+            self.id.partition,
+            cx.mirror()?.topics.get(&self.topic).cloned(),
+        );
+        let listed = listed.context("the topic has just been deleted")?;
+        let difference = cx.evidence().partition(&self.topic, index).difference;
+        let differs = listed.faults().any(|(failed, _)| *failed == index)
+            || difference.is_some() && !listed.forks.contains_key(&index);
+        let fork = differs.then_some(0).or(self.position.open_from());
+        match fork.filter(|_| cx.has(Feature::MirrorSwitches)) {
+            Some(fork) => (cx.propose(SwitchChange::Fork(self.id, self.epoch, fork).into())).await,
+            None => Ok(()),
+        }
     }
 
     async fn end(&mut self, promotion: u64, offset: u64) -> Result<()> {

@@ -20,7 +20,7 @@ use anyhow::{Context as _, Result, bail};
 use checkpoints::Checkpoints;
 use pass::Pass;
 use sq_coordinator::group::{LocalGroup, PromotedLogs};
-use sq_meta::{EvidenceChange, Finding, MirrorChange, MirrorPhase, Promotion};
+use sq_meta::{EvidenceChange, Finding, MirrorChange, MirrorPhase, MirroredTopic, Promotion};
 use sq_protocol::admin::mirror::GroupsStatus;
 use sq_sim::CollectMap;
 use sq_util::quote::quote;
@@ -192,7 +192,13 @@ async fn promoted_logs(cx: &Context, promotion: &Promotion) -> Result<PromotedLo
         None
     };
     let mut offsets = BTreeMap::new();
-    for (name, topic) in cx.mirror()?.promoting() {
+    // The source has no offsets for a topic that it has deleted.
+    let is_compared = |topic: &MirroredTopic| is_forced || !topic.is_source_deleted();
+    let mirror = cx.mirror()?;
+    let copies = mirror
+        .promoting()
+        .filter(|(_, t)| t.phase == MirrorPhase::Copying);
+    for (name, topic) in copies.filter(|(_, topic)| is_compared(topic)) {
         for (index, end) in &topic.ends {
             let index = index.cast_signed();
             let start = starts

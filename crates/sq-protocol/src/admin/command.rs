@@ -26,6 +26,8 @@ pub enum Permission<'a> {
     DescribeTopic(&'a str),
     DescribeCluster,
     AlterCluster,
+    /// What lets a Kafka broker read the whole metadata log.
+    ClusterAction,
 }
 
 /// How a command's response and work compare with its request. The server may cancel or repeat a large one.

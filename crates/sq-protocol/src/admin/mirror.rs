@@ -5,11 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::admin::command::{Command, commands};
+use crate::admin::switch::{DivergedTopic, FencePlan, SwitchState};
 
 commands! {
     pub enum MirrorCommand, pub mod mirrors_command {
         /// Leaves out the partitions.
         List => Vec<MirrorStatus>, AlterCluster, Small;
+        /// The credentials, ACLs and quotas, for a mirror of this cluster: a batch of metadata operations, in Base64.
+        ExportAccess => String, ClusterAction, Large;
     }
     nested {
         Named(String, MirrorAction);
@@ -35,6 +38,18 @@ commands! {
         Accept(id: u64) => PromotionStep, AlterCluster, Small;
         /// Returns whether the promotion was finished instead.
         Cancel(id: u64) => bool, AlterCluster, Small;
+        /// What is committed, or nothing if there is no such mirror. The other cluster's brokers ask too.
+        DescribeSwitch => Option<SwitchState>, DescribeCluster, Large;
+        /// Creates this mirror as the reverse of the source's `other`, and fences the topics that both clusters have.
+        Fence { source_config: String, other: String, dry_run: bool } => FencePlan, AlterCluster, Small;
+        /// Ends the writes, transactions and commits of the topics that are being fenced, and records their ends.
+        Settle => (), AlterCluster, Small;
+        /// Starts a promotion of all topics that does not wait for the source to be quiet, and returns its id.
+        PromoteFenced => u64, AlterCluster, Small;
+        /// Turns the fenced topics into copies, or renames them, if the source has promoted them.
+        Rejoin => (), AlterCluster, Small;
+        /// Gives back the fenced topics that the source is not promoting, and has not promoted. Returns how many stay.
+        Release => usize, AlterCluster, Small;
     }
 }
 
@@ -60,6 +75,8 @@ pub struct MirrorOptions {
     pub groups: Option<String>,
     pub exclude_groups: Option<String>,
     pub bytes_per_second: Option<u64>,
+    #[serde(default)]
+    pub follows_access: Option<bool>,
 }
 
 /// What a mirror's filters select at the source.
@@ -86,7 +103,7 @@ pub enum PromotionStep {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct MirrorStatus {
     pub name: String,
-    /// `copying`, `paused`, `failed`, `promoting`, `promoted` or `source-grew`.
+    /// `copying`, `paused`, `failed`, `fenced`, `promoting`, `promoted` or `source-grew`.
     pub state: String,
     /// Whether it was promoted as a whole.
     pub is_promoted: bool,
@@ -116,6 +133,9 @@ pub struct MirrorStatus {
     /// What else the last promotion found or changed.
     #[serde(default)]
     pub promotion_notes: Vec<String>,
+    /// The topics that a switch has renamed, for as long as they exist.
+    #[serde(default)]
+    pub diverged: Vec<DivergedTopic>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -134,7 +154,7 @@ pub struct GroupsStatus {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct TopicStatus {
     pub topic: String,
-    /// As for a mirror, or `adopting`.
+    /// As for a mirror, or `adopting` or `source-deleted`.
     pub state: String,
     pub totals: Totals,
     /// The first error of a partition.

@@ -10,4 +10,5 @@ pub mod mirror;
 pub mod pins;
 pub mod restore;
 pub mod rolls;
+pub mod switch;
 pub mod undo;

@@ -47,7 +47,7 @@ pub(super) fn run(world: &mut World, hosts: usize) -> Result<usize> {
     for host in 0..SOURCE_HOSTS {
         world.crash(host, Stop::Process, Duration::MAX)?;
     }
-    world.spawn(|_| force(hosts));
+    world.spawn(|_| force(Operator::new(hosts)));
     for _ in 0..2 {
         let (gap, down_for) = (world.millis(1500), world.millis(2000));
         world.run_for(gap)?;
@@ -115,8 +115,7 @@ async fn status(operator: &mut Operator) -> Result<MirrorStatus> {
     operator.repeat(|| MirrorAction::Status).await?.result()
 }
 
-async fn force(hosts: usize) -> Result<()> {
-    let mut operator = Operator::new(hosts);
+pub(super) async fn force(mut operator: Operator) -> Result<()> {
     let start = || MirrorAction::Promote {
         topics: Vec::new(),
         verify: false,

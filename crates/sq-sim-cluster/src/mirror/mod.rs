@@ -8,7 +8,9 @@
 //! One seed in four loses the source instead ([`forced`]).
 
 mod forced;
+pub(crate) mod switch;
 
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -102,12 +104,16 @@ fn start(seed: u64, hosts: usize) -> Result<World> {
 
 /// Leaves out the faults that destroy data or set a clock wrong, and heals at the end.
 fn inject_faults(world: &mut World, count: usize) -> Result<()> {
+    inject_allowed(world, count, |kind| !matches!(kind, 15 | 20 | 21))
+}
+
+fn inject_allowed(world: &mut World, count: usize, allows: fn(u32) -> bool) -> Result<()> {
     for _ in 0..count {
         let most = if world.rng.random() { 200 } else { 2000 };
         let gap = world.millis(most);
         world.run_for(gap)?;
         let victim = world.rng.random_range(0..world.hosts.len());
-        world.inject_on(victim, |kind| !matches!(kind, 15 | 20 | 21))?;
+        world.inject_on(victim, allows)?;
     }
     world.run_for(SECOND / 2)?;
     world.heal();
@@ -126,19 +132,24 @@ fn check(world: &mut World) -> Result<()> {
     world.join("the read of the compacted topics")
 }
 
-/// A client of the mirror's side.
-struct Operator(Client);
+/// A client of one side, and the name of that side's mirror.
+struct Operator(Client, &'static str);
 
 impl Operator {
+    /// On the second cluster.
     fn new(hosts: usize) -> Self {
-        let mut client = Client::new(hosts, 0);
-        (client.first_host, client.timeout) = (SOURCE_HOSTS, 5 * SECOND);
-        Self(client)
+        Self::on(SOURCE_HOSTS..SOURCE_HOSTS + hosts)
+    }
+
+    fn on(hosts: Range<usize>) -> Self {
+        let mut client = Client::new(hosts.len(), 0);
+        (client.first_host, client.timeout) = (hosts.start, 5 * SECOND);
+        Self(client, if hosts.start == 0 { "new" } else { "old" })
     }
 
     /// Returns `None`, and moves on to another broker, unless the command succeeds.
     async fn send(&mut self, action: MirrorAction) -> Result<Option<ClusterAdminResponse>> {
-        let command = AdminCommand::Mirror(MirrorCommand::Named("old".into(), action));
+        let command = AdminCommand::Mirror(MirrorCommand::Named(self.1.into(), action));
         tracing::info!("the operator sends {command:?}");
         let response = self.0.admin(&command).await;
         let refusal = |response: ClusterAdminResponse| match response.failure() {

@@ -26,6 +26,27 @@ fn is_promoting(response: &ClusterAdminResponse) -> bool {
     matches!(response.result(), Ok(PromotionStep::Waiting(_)))
 }
 
+fn mirror_change(action: &MirrorAction) -> Option<&'static str> {
+    Some(match action {
+        MirrorAction::Create(_) => "create a mirror",
+        MirrorAction::Alter(_) => "alter a mirror",
+        MirrorAction::Pause => "pause a mirror",
+        MirrorAction::Resume => "resume a mirror",
+        MirrorAction::Delete { .. } => "delete a mirror",
+        MirrorAction::Promote { .. } | MirrorAction::PromoteFenced => "begin a promotion",
+        MirrorAction::Cancel(_) => "cancel a promotion",
+        MirrorAction::Finish(_) | MirrorAction::Accept(_) => "finish a promotion",
+        MirrorAction::Fence { dry_run: false, .. } => "fence topics for a switch",
+        MirrorAction::Settle => "end the transactions and commits of fenced topics",
+        MirrorAction::Rejoin => "make fenced topics follow the new primary",
+        MirrorAction::Release => "cancel a switch",
+        MirrorAction::Status
+        | MirrorAction::Rewinds { .. }
+        | MirrorAction::DescribeSwitch
+        | MirrorAction::Fence { dry_run: true, .. } => return None,
+    })
+}
+
 pub(super) fn change(command: &A) -> Option<Change> {
     let mut is_pending: fn(&ClusterAdminResponse) -> bool = |_| false;
     let (action, kind, name) = match command {
@@ -73,21 +94,10 @@ pub(super) fn change(command: &A) -> Option<Change> {
         }) => ("undo a group's change", "group", group.clone()),
         A::Rewind { group } => ("rewind a group to missed records", "group", group.clone()),
         A::Mirror(MirrorCommand::Named(name, action)) => {
-            let action = match action {
-                MirrorAction::Create(_) => "create a mirror",
-                MirrorAction::Alter(_) => "alter a mirror",
-                MirrorAction::Pause => "pause a mirror",
-                MirrorAction::Resume => "resume a mirror",
-                MirrorAction::Delete { .. } => "delete a mirror",
-                MirrorAction::Promote { .. } => "begin a promotion",
-                MirrorAction::Cancel(_) => "cancel a promotion",
-                MirrorAction::Finish(_) | MirrorAction::Accept(_) => {
-                    is_pending = is_promoting;
-                    "finish a promotion"
-                }
-                MirrorAction::Status | MirrorAction::Rewinds { .. } => return None,
-            };
-            (action, "mirror", name.clone())
+            if matches!(action, MirrorAction::Finish(_) | MirrorAction::Accept(_)) {
+                is_pending = is_promoting;
+            }
+            (mirror_change(action)?, "mirror", name.clone())
         }
         // Reads, dry runs, and work that the brokers also do by themselves.
         A::Status
@@ -105,7 +115,7 @@ pub(super) fn change(command: &A) -> Option<Change> {
         | A::CheckTakeOver
         | A::Restore(RestoreCommand::List(_) | RestoreCommand::Poll { .. })
         | A::Damage(DamageCommand::Skip(_))
-        | A::Mirror(MirrorCommand::List)
+        | A::Mirror(MirrorCommand::List | MirrorCommand::ExportAccess)
         | A::Undo(
             UndoCommand::List { .. }
             | UndoCommand::Measure { .. }

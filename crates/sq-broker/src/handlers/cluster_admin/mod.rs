@@ -106,6 +106,7 @@ pub(super) fn required(command: Option<&AdminCommand>) -> Option<(Operation, Res
         Permission::DescribeTopic(topic) => Some((Operation::Describe, Resource::Topic(topic))),
         Permission::DescribeCluster => Some((Operation::Describe, Resource::Cluster)),
         Permission::AlterCluster => Some((Operation::Alter, Resource::Cluster)),
+        Permission::ClusterAction => Some((Operation::ClusterAction, Resource::Cluster)),
     }
 }
 

@@ -34,6 +34,7 @@ use super::{text, wire_offset};
 use crate::broker::Broker;
 use crate::cluster::ids::kafka_text;
 use crate::metrics::{BatchSize, Metrics};
+use crate::topics::writes::WriteGuard;
 use crate::topics::{Topic, TopicMap, TopicTraffic};
 
 /// No acknowledgement: the response is left out.
@@ -59,6 +60,7 @@ pub(crate) struct Produced {
     /// The metrics, if enabled, and the arrival time on their clock.
     metrics: Option<(Arc<Metrics>, Duration)>,
     hinting: Option<Hinting>,
+    _writing: WriteGuard,
 }
 
 /// What a response needs to name other leaders.
@@ -170,6 +172,7 @@ pub(crate) async fn begin(
     let timeout_ms = timeout_ms.filter(|ms| *ms > 0 && request.acks != ACKS_NONE);
     let deadline =
         timeout_ms.map(|ms| broker.clock.now() + Duration::from_millis(ms).max(MIN_TIMEOUT));
+    let writing = broker.topics.begin_write();
     let current = broker.topics.current();
     let id = request
         .transactional_id
@@ -230,6 +233,7 @@ pub(crate) async fn begin(
         deadline,
         metrics,
         hinting: None,
+        _writing: writing,
     }
 }
 

@@ -8,6 +8,8 @@ const STATES = {
   'copying': ['Copying', 'good'],
   'paused': ['Paused', 'warn'],
   'failed': ['Failed', 'bad'],
+  'fenced': ['Fenced', 'bad'],
+  'source-deleted': ['Deleted at the source', 'neutral'],
   'promoting': ['Promoting', 'warn'],
   'promoted': ['Promoted', 'neutral'],
   'source-grew': ['Source grew', 'bad'],

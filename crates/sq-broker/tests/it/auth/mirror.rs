@@ -115,3 +115,77 @@ fn two_commands_move_a_topic_with_its_group_and_no_secret() {
         assert_eq!(target.sq("topic list", "").unwrap().lines().count(), 1);
     });
 }
+
+#[test]
+fn the_standby_follows_grants_and_revocations_and_keeps_its_own() {
+    block_on(async {
+        let (source, files) = (Secured::start().await, TempDir::new().unwrap());
+        let standby = Secured::run(
+            TempDir::new().unwrap(),
+            &["--set=mirror.topics_interval_ms=100"],
+        );
+        let lists = |side: &Secured| {
+            ["user", "acl", "quota"].map(|kind| side.sq(&format!("{kind} list"), "").unwrap())
+        };
+        source.allow("--topic t --operation read,describe-configs");
+        source.sq("user add team", "first").unwrap();
+        source
+            .sq(
+                "acl add --allow-principal team --topic t --operation read",
+                "",
+            )
+            .unwrap();
+        source
+            .sq("quota set producer_byte_rate=5000 --user team", "")
+            .unwrap();
+        let file = write_properties(&files, &source, "checkout", PASSWORD);
+        let create = format!("mirror create old {file} --follow-access");
+        let refusal = standby.sq(&create, "").unwrap_err();
+        assert!(refusal.contains("ClusterAction"), "{refusal}");
+        source.allow("--cluster --operation cluster-action");
+        standby.sq(&create, "").unwrap();
+        assert_eq!(lists(&standby), lists(&source));
+        standby
+            .log_in(Mechanism::Plain, "team", "first")
+            .await
+            .unwrap();
+
+        standby.sq("user add local", "own").unwrap();
+        standby
+            .sq(
+                "acl add --allow-principal local --topic t --operation read",
+                "",
+            )
+            .unwrap();
+        source.sq("user add checkout", PASSWORD).unwrap();
+        source
+            .sq(
+                "acl remove --allow-principal team --topic t --operation read",
+                "",
+            )
+            .unwrap();
+        source
+            .sq("quota set consumer_byte_rate=7000 --user team", "")
+            .unwrap();
+        source
+            .sq("quota unset producer_byte_rate --user team", "")
+            .unwrap();
+        source.sq("user delete team", "").unwrap();
+        eventually("the revocations arrive", async || {
+            let ([users, acls, quotas], [.., theirs]) = (lists(&standby), lists(&source));
+            !users.contains("team") && !acls.contains("team") && quotas == theirs
+        })
+        .await;
+        assert!(
+            standby
+                .log_in(Mechanism::Plain, "team", "first")
+                .await
+                .is_err()
+        );
+        standby
+            .log_in(Mechanism::Plain, "local", "own")
+            .await
+            .unwrap();
+        assert!(standby.sq("acl list", "").unwrap().contains("User:local"));
+    });
+}
