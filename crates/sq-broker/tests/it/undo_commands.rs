@@ -150,6 +150,20 @@ fn missed_records_outlast_a_restart_and_return_by_the_printed_command() {
 }
 
 #[test]
+fn a_group_that_stands_before_its_missed_records_gets_them_back() {
+    in_both_modes(|broker| {
+        broker.commit(3);
+        broker
+            .sq("topic trim t -p 0 --before-offset 8 --yes")
+            .unwrap();
+        let undone = broker.json("group undo g --missed --yes");
+        assert_eq!(undone["offsets"][0]["new_offset"], 3);
+        let described = broker.json("group describe g");
+        assert_eq!([&described["missed"], &described["lag"]], [0, 7]);
+    });
+}
+
+#[test]
 fn an_unknown_tools_reset_is_offered_as_a_candidate() {
     in_both_modes(|broker| {
         for offset in [3, 9, 10] {

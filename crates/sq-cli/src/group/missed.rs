@@ -75,7 +75,10 @@ pub(super) async fn run(
                     "{lines}the group was not rewound in {topic}/{partition}; run the command again"
                 )
             };
-            *offset = *rewound.get(&(*topic, partition)).with_context(failed)?;
+            // A group that has not gone past the records needs only their return.
+            let unmoved = row.committed.filter(|committed| *committed <= *offset);
+            let moved = rewound.get(&(*topic, partition)).copied();
+            *offset = moved.or(unmoved).with_context(failed)?;
         }
     }
     let rows = rows.into_iter().map(|(topic, row, records, offset)| {

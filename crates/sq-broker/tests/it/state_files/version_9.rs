@@ -28,7 +28,7 @@ fn opens_with_its_mirror_which_can_still_be_promoted() {
     ));
     let notes = String::from_utf8(preview.stderr).unwrap();
     assert!(
-        notes.lines().next().unwrap().contains("here in part"),
+        notes.lines().next().unwrap().contains("may be lost") && notes.contains("here in part"),
         "{notes}"
     );
     sq(&process, "mirror promote old --force --yes").unwrap();
