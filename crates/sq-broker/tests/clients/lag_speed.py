@@ -1,8 +1,7 @@
 #!/usr/bin/env python3
-"""Measures the CPU that a broker spends on the lag of 1,000 groups on 10,000 partitions.
+"""Measures the CPU that a broker spends on the lag of 1,000 groups on 10,000 partitions, beside a build that lacks it.
 
-A second broker gets the same records, fetches, commits and scrapes, but all its commits are for one group on ten
-partitions. It needs a release build and an idle machine.
+It needs release builds and an idle machine.
 """
 
 import argparse
@@ -19,7 +18,7 @@ from suite import wire
 from suite.checks import TIMEOUT
 from suite.cluster import Cluster
 
-TOPICS, PARTITIONS, GROUPS, PER_GROUP = 100, 100, 1000, 10
+TOPICS, PARTITIONS, PER_GROUP = 100, 100, 10
 ROUND_SECONDS, ROUNDS_PER_SCRAPE, SCRAPES = 5, 3, 4
 ALL = [(f"t{topic}", partition) for topic in range(TOPICS) for partition in range(PARTITIONS)]
 
@@ -29,8 +28,7 @@ def text(name: str) -> bytes:
 
 
 class Subject:
-    def __init__(self, sq: Path, groups: int, stack: ExitStack) -> None:
-        self.groups = groups
+    def __init__(self, sq: Path, stack: ExitStack) -> None:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         self.broker = stack.enter_context(
             closing(Cluster(sq, directory, 'http.listen = "127.0.0.1:0"', standalone=True))
@@ -41,10 +39,9 @@ class Subject:
         self.broker.run("group", "reset", "g0", "--topic=t0", "--partition=0", "--to-earliest")
         settings = {"bootstrap.servers": self.broker.bootstrap, "log_level": 0}
         self.producer = Producer(settings | {"linger.ms": 100})
-        # Each of its fetches names every partition, which would drown the figure if there were many.
-        patient = {"fetch.wait.max.ms": 1000 * ROUND_SECONDS, "fetch.min.bytes": 50_000_000}
-        own = {"group.id": "none", "enable.auto.commit": False}
-        self.consumer = stack.enter_context(closing(Consumer(settings | own | patient)))
+        self.consumer = stack.enter_context(
+            closing(Consumer(settings | {"group.id": "none", "enable.auto.commit": False}))
+        )
         self.consumer.assign([TopicPartition(*each, 0) for each in ALL])
         self.connection, self.rounds = stack.enter_context(wire.Connection(self.broker.port)), 0
 
@@ -53,12 +50,11 @@ class Subject:
         for topic, partition in ALL:
             self.producer.produce(topic, bytes(1000), partition=partition)
         self.producer.flush(TIMEOUT)
-        self.consumer.consume(len(ALL), 0.1)
-        for number in range(GROUPS):
-            group = number % self.groups
-            own = ALL[group * PER_GROUP :][:PER_GROUP]
+        self.consumer.consume(len(ALL), 1)
+        for first in range(0, len(ALL), PER_GROUP):
+            own = ALL[first : first + PER_GROUP]
             offsets = b"".join(struct.pack(">iqh", partition, self.rounds, 0) for _, partition in own)
-            head = text(f"g{group}") + struct.pack(">ihqi", -1, 0, -1, 1) + text(own[0][0])
+            head = text(f"g{first // PER_GROUP}") + struct.pack(">ihqi", -1, 0, -1, 1) + text(own[0][0])
             self.connection.commit(head + struct.pack(">i", len(own)) + offsets)
         self.rounds += 1
 
@@ -84,10 +80,11 @@ def measure(subjects: list[Subject], is_loaded: bool, scrapes: int) -> list[floa
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--sq", type=Path, required=True, help="binary under test")
+    parser.add_argument("--baseline", type=Path, required=True, help="a binary that does not sample lag")
     options = parser.parse_args()
     with ExitStack() as stack:
-        subjects = [Subject(options.sq, groups, stack) for groups in (GROUPS, 1)]
-        measure(subjects, True, 1)
+        subjects = [Subject(sq, stack) for sq in (options.sq, options.baseline)]
+        measure(subjects, True, 2)
         for name, is_loaded in (("moving", True), ("standing", False)):
             own, baseline = measure(subjects, is_loaded, SCRAPES)
             print(f"{name} offsets: {own:.1f}% of a core, against {baseline:.1f}%", flush=True)
