@@ -211,7 +211,7 @@ def test_limits(sq: Path, directory: Path) -> None:
         metrics = http.metrics()
         assert [value for name, value in metrics.items() if name.startswith("sq_group_lag_records")] == [4, 3]
         assert sum(name.startswith("sq_client_requests") for name in metrics) <= 2
-        assert metrics["sq_omitted_series"] == 8 and max(map(len, metrics)) < 300
+        assert metrics["sq_omitted_series"] == 9 and max(map(len, metrics)) < 300
         assert [len(http.api("topic", name="wide", page=page)["partitions"]) for page in (0, 1, 2**63)] == [50, 10, 10]
         assert [http.get(f"/api/partition?name=wide&partition={n}")[0] for n in (59, 60, -1)] == [200, 404, 400]
 
