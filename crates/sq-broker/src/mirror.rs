@@ -138,6 +138,12 @@ impl Host for BrokerHost {
         Box::pin(async move { Ok(self.topics()?.metadata().await_committed().await?) })
     }
 
+    fn has(&self, feature: Feature) -> bool {
+        self.topics
+            .upgrade()
+            .is_some_and(|t| t.metadata().has(feature))
+    }
+
     fn require(&self, what: &'static str, feature: Feature) -> Result<()> {
         Ok(self.topics()?.metadata().require(what, feature)?)
     }

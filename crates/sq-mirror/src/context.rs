@@ -8,8 +8,7 @@ use anyhow::Result;
 use parking_lot::Mutex;
 use sq_config::MirrorSettings;
 use sq_meta::{
-    Evidence, EvidenceChange, Feature, Finding, MetaState, Mirror, MirrorChange, Operation,
-    PartitionId,
+    Evidence, EvidenceChange, Finding, MetaState, Mirror, MirrorChange, Operation, PartitionId,
 };
 use sq_protocol::admin::failure::Failure;
 use sq_protocol::admin::mirror::{GroupsStatus, PartitionStatus};
@@ -145,10 +144,6 @@ impl Context {
             return Ok(());
         }
         self.record(EvidenceChange::Found(round, findings)).await
-    }
-
-    pub(crate) fn has(&self, feature: Feature) -> bool {
-        self.env.host.require("", feature).is_ok()
     }
 
     pub(crate) fn operation(&self, change: MirrorChange) -> Operation {

@@ -36,6 +36,7 @@ pub trait Host: Send + Sync {
     fn catch_up(&self) -> BoxFuture<'_, ()>;
     /// Fails unless this broker has applied all that was committed before the call.
     fn await_committed(&self) -> BoxFuture<'_, Result<()>>;
+    fn has(&self, feature: Feature) -> bool;
     /// Fails, with the advice to finalize the upgrade, unless the cluster has the feature.
     fn require(&self, what: &'static str, feature: Feature) -> Result<()>;
     /// Their principals. `None` unless ACLs are enforced.

@@ -40,3 +40,4 @@ pub use peers::Query;
 pub use service::Mirrors;
 pub use settings::check_edit;
 pub use status::Gauges;
+pub use switch::is_reserved;

@@ -21,7 +21,7 @@ use crate::source::{LATEST, Source};
 /// Enough for several hundred markers.
 const FETCH_BYTES: i32 = 64 << 10;
 
-/// By partition, the end of the abort markers that follow the copy. The source may delete them later.
+/// By partition, the end of the offsets without records that follow the copy. The source may delete them later.
 pub(crate) type MarkerEnds = BTreeMap<(TopicId, i32), u64>;
 
 /// Records the topics to whose name somebody has written. Fails unless it has seen all the others.
@@ -91,7 +91,8 @@ pub(crate) async fn look(
     cx.propose_all(changes.collect()).await.and(outcome)
 }
 
-/// Abort markers do not count, because a stopped producer's empty transaction can time out after the promotion.
+/// Abort markers do not count, because a stopped producer's empty transaction can time out after the promotion. Nor do the
+/// offsets that a source with write caching skips after a power cut.
 async fn is_written(
     source: &mut Source,
     markers: &mut MarkerEnds,
@@ -112,7 +113,7 @@ async fn is_written(
     let mut next = final_end.max(*markers.get(&(listed.id, index)).unwrap_or(&0));
     while next < end {
         let data = fetch(source, topic, partition, next).await?;
-        let Some(after) = skip_abort_markers(data, next)? else {
+        let Some(after) = skip_harmless(data, next)? else {
             return Ok(true);
         };
         next = after;
@@ -121,8 +122,8 @@ async fn is_written(
     Ok(false)
 }
 
-/// The end of the abort markers at `from`. `None` if that offset has anything else, or is unreadable.
-fn skip_abort_markers(data: PartitionData, from: u64) -> Result<Option<u64>> {
+/// The end of the abort markers and skipped offsets at `from`. `None` if that offset has anything else, or is unreadable.
+fn skip_harmless(data: PartitionData, from: u64) -> Result<Option<u64>> {
     match ResponseError::try_from_code(data.error_code) {
         None => {}
         Some(
@@ -139,10 +140,15 @@ fn skip_abort_markers(data: PartitionData, from: u64) -> Result<Option<u64>> {
         covered > from,
         "the source returns nothing at offset {from}"
     );
-    let aborts = batches.iter().zip(from..).take_while(|(batch, offset)| {
-        batch.offsets.start == *offset && Marker::parse(&batch.bytes).is_some_and(|m| !m.is_commit)
-    });
-    Ok(aborts.last().map(|(batch, _)| batch.offsets.end))
+    let mut end = from;
+    for batch in batches {
+        let is_abort = Marker::parse(&batch.bytes).is_some_and(|marker| !marker.is_commit);
+        if batch.offsets.start > end || !(is_abort || batch.is_unsynced_gap()) {
+            break;
+        }
+        end = batch.offsets.end;
+    }
+    Ok((end > from).then_some(end))
 }
 
 async fn fetch(

@@ -12,7 +12,7 @@ use source::{Log, Script, Topic};
 use sq_protocol::admin::mirror::{
     Found, MirrorAction, MirrorCommand, MirrorOptions, MirrorStatus, PromotionStep,
 };
-use sq_protocol::batch::{BatchBuilder, Marker, Unpacked, empty_batch};
+use sq_protocol::batch::{BatchBuilder, Marker, Unpacked, empty_batch, unsynced_batch};
 use sq_sim::FileSystem;
 
 use super::*;
@@ -534,6 +534,33 @@ async fn a_promotion_waits_for_the_source_and_survives_crashes() {
         assert_eq!(world.status().await.state, "source-grew");
         // Retention is the topic's own again.
         assert_eq!(world.offsets(0), [5, 5, 5]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn offsets_that_the_source_skips_count_as_neither_speed_nor_records() {
+    let skipped = || unsynced_batch(0, 1 << 20, 0);
+    let world = World::start(true, vec![log(0, &[plain(1)])]).await;
+    world.create().await;
+    world.source.lock().log(0).push(&skipped());
+    pass(1).await;
+    let status = world.status().await;
+    let copy = &status.topics[0].partitions[0];
+    assert_eq!(copy.end_offset, Some(1 + (1 << 20)));
+    assert_eq!(
+        (
+            copy.lag_records,
+            copy.missed_records,
+            copy.records_per_second
+        ),
+        (Some(0), 0, 0)
+    );
+    let promotion = world.promote(false, false).await;
+    assert_eq!(world.finish(promotion).await, PromotionStep::Done);
+    for (batch, expected) in [(skipped(), "promoted"), (plain(1), "source-grew")] {
+        world.source.lock().log(0).push(&batch);
+        pass(3).await;
+        assert_eq!(world.status().await.state, expected);
     }
 }
 

@@ -287,6 +287,8 @@ async fn find_or_create(
         return Err(ResponseError::LeaderNotAvailable);
     }
     let name = TopicName::new(name).map_err(|_| ResponseError::InvalidTopicException)?;
+    let creates =
+        creates.filter(|_| !sq_mirror::is_reserved(&broker.meta.applied(), name.as_str()));
     let quota = creates.ok_or(ResponseError::UnknownTopicOrPartition)?;
     let (partitions, is_inherited) = broker.topics.automatic_partitions(&name);
     // Every client retries after this error.

@@ -21,6 +21,8 @@ pub struct TopicMap {
     pub(crate) returned: BTreeMap<TopicId, u64>,
     /// The highest of those numbers so far.
     pub(crate) last_return: u64,
+    /// See [`WriteGuard`](super::writes::WriteGuard).
+    pub(super) generation: std::sync::Weak<()>,
 }
 
 impl TopicMap {

@@ -226,7 +226,7 @@ pub struct Topics {
     applied: Mutex<Arc<Layers>>,
     rng: Mutex<StdRng>,
     current: RwLock<Arc<TopicMap>>,
-    writes: Mutex<writes::Writes>,
+    generations: Mutex<writes::Generations>,
     /// Serializes changes.
     changing: tokio::sync::Mutex<Changes>,
     /// The revision of the metadata that the map is known to serve.
@@ -320,7 +320,7 @@ impl Topics {
             dynamic,
             rng: Mutex::new(rng),
             current: RwLock::default(),
-            writes: Mutex::default(),
+            generations: Mutex::default(),
             changing: tokio::sync::Mutex::new(Changes::Accepted),
             reconciled: Mutex::default(),
             following: Mutex::new(true),
@@ -328,7 +328,7 @@ impl Topics {
             undo: Arc::default(),
             removing: Arc::default(),
         });
-        topics.edit(|map| map.moving.extend(unmoved.keys()));
+        topics.edit_and_fence(|map| map.moving.extend(unmoved.keys()));
         for topic in state.topics().filter(|t| !unmoved.contains_key(&t.id)) {
             let opened = topics.open(topic, &[]);
             let topic = opened.map_err(|error| TopicsError::Config {

@@ -197,7 +197,7 @@ impl Topics {
                     |old| old.record.name != name || old.last_return() != topic.last_return(),
                 );
                 if topic.mirror.is_some() && served.is_some_and(|old| old.mirror.is_none()) {
-                    self.end_writes(|| self.edit(|map| map.add(topic)));
+                    self.edit_and_fence(|map| map.add(topic));
                 } else {
                     self.edit(|map| map.add(topic));
                 }

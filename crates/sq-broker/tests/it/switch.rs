@@ -196,6 +196,23 @@ fn a_cancelled_switch_gives_back_only_what_is_not_promoted() {
 }
 
 #[test]
+fn a_switch_does_not_begin_while_the_standby_lacks_a_topic() {
+    block_on(async {
+        let pair = Pair::start().await;
+        for side in [WEST, EAST] {
+            pair.write(side, "own", "a\n").unwrap();
+        }
+        let refusal = pair.switch(WEST, "--yes").unwrap_err();
+        assert!(refusal.contains("the standby lacks own"), "{refusal}");
+        pair.write(EAST, "t", "c\n").unwrap();
+        pair.run("mirror alter east --exclude-topics own --profile west")
+            .unwrap();
+        pair.switch(WEST, "--yes").unwrap();
+        pair.write(EAST, "own", "b\n").unwrap();
+    });
+}
+
+#[test]
 fn a_fenced_primary_takes_writes_again_if_the_standby_is_lost() {
     block_on(async {
         let pair = Pair::start().await;
@@ -232,7 +249,9 @@ fn after_a_forced_promotion_only_diverged_topics_are_kept_and_copied_again() {
         pair.run("mirror promote east --force --yes --profile west")
             .unwrap();
         assert_eq!(producer.end(client, true).await, 0);
-        pair.write(EAST, "t", "lost\n").unwrap();
+        for topic in ["t", "uncopied"] {
+            pair.write(EAST, topic, "lost\n").unwrap();
+        }
         for topic in ["t", "quiet"] {
             pair.write(WEST, topic, "new\n").unwrap();
         }
@@ -241,6 +260,7 @@ fn after_a_forced_promotion_only_diverged_topics_are_kept_and_copied_again() {
         let expected = json!([
             {"topic": "open", "kept_as": "open.diverged", "from_offsets": {"0": 0}},
             {"topic": "t", "kept_as": "t.diverged", "from_offsets": {"0": 2}},
+            {"topic": "uncopied", "kept_as": "uncopied.diverged", "from_offsets": {"0": 0}},
         ]);
         for flags in ["--json", "--json --yes"] {
             let said: Value = serde_json::from_str(&pair.switch(WEST, flags).unwrap()).unwrap();
@@ -252,6 +272,10 @@ fn after_a_forced_promotion_only_diverged_topics_are_kept_and_copied_again() {
             pair.wait_for(EAST, topic, "a\nb\nnew\n").await;
         }
         assert_eq!(pair.topic_id(EAST, "quiet"), quiet);
+        // A producer that has not moved must not get a new topic of that name.
+        pair.write(EAST, "uncopied --timeout-ms 200", "x\n")
+            .unwrap_err();
+        assert_eq!(pair.on(EAST, "consume uncopied.diverged"), "lost\n");
         assert_eq!(pair.on(EAST, "consume t.diverged"), "a\nb\nlost\n");
         let kept = client.consume("open.diverged", 0, true, 1 << 20).await;
         assert_eq!(words(&kept.unwrap()), "0:k=late");

@@ -117,7 +117,6 @@ impl SwitchArgs {
         let step = step.map_err(|obstacle| anyhow!(switch.explain(obstacle)))?;
         if let Some(new) = new.filter(|_| old.is_none() || !self.yes) {
             let plan = switch.fence(true).await?;
-            switch.warn(&plan);
             if !self.yes {
                 return Ok(switch.preview(&plan, new.is_promoted, format));
             }
@@ -181,17 +180,6 @@ impl Switch<'_> {
         let (from, to) = (&self.args.from, &self.args.to);
         let plan = self.old.call(command).await;
         plan.with_context(|| format!("{from} cannot mirror {to}"))
-    }
-
-    fn warn(&self, plan: &FencePlan) {
-        if !plan.left_out.is_empty() {
-            note(format_args!(
-                "warning: {} lacks these topics, so they stay writable on {}: {}",
-                self.args.to,
-                self.args.from,
-                names(&plan.left_out)
-            ));
-        }
     }
 
     fn preview(&self, plan: &FencePlan, is_promoted: bool, format: Format) -> String {

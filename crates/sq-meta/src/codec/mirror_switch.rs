@@ -4,10 +4,10 @@
 //!   offsets    count 4, each partition 4 and offset 8
 //!   keys       count 4, each 8
 //!   change     kind 1, then
-//!     1 fence           config as in `mirror.rs`, the source's mirror, count 4, each topic 16 and source id 16
+//!     1 fence           config as in `mirror.rs`, the source's mirror, count 4, each topic 16
 //!     2 settled         topic 16, offsets
 //!     3 release         topic 16
-//!     4 rejoin          topic 16
+//!     4 rejoin          topic 16, source id 16
 //!     5 diverge         topic 16, new name, offsets
 //!     6 fork            topic 16, partition 4, epoch 4, offset 8
 //!     7 follow access   1
@@ -35,9 +35,8 @@ pub(super) fn put_change(out: &mut BytesMut, change: &SwitchChange) {
             put_config(out, config);
             put_text(out, other);
             put_count(out, topics.len());
-            for (topic, source_id) in topics {
+            for topic in topics {
                 put_topic_id(out, *topic);
-                out.put_u128(source_id.as_u128());
             }
         }
         SwitchChange::Settled(topic, ends) => {
@@ -49,9 +48,10 @@ pub(super) fn put_change(out: &mut BytesMut, change: &SwitchChange) {
             out.put_u8(3);
             put_topic_id(out, *topic);
         }
-        SwitchChange::Rejoin(topic) => {
+        SwitchChange::Rejoin(topic, source_id) => {
             out.put_u8(4);
             put_topic_id(out, *topic);
+            out.put_u128(source_id.as_u128());
         }
         SwitchChange::Diverge(topic, name, forks) => {
             out.put_u8(5);
@@ -82,11 +82,11 @@ pub(super) fn read_change(reader: &mut Reader<'_>) -> Result<SwitchChange, Damag
         1 => SwitchChange::Fence(
             read_config(reader)?,
             read_string(reader)?,
-            read_map(reader, Reader::topic_id, read_uuid)?,
+            read_set(reader, Reader::topic_id)?,
         ),
         2 => SwitchChange::Settled(reader.topic_id()?, read_offsets(reader)?),
         3 => SwitchChange::Release(reader.topic_id()?),
-        4 => SwitchChange::Rejoin(reader.topic_id()?),
+        4 => SwitchChange::Rejoin(reader.topic_id()?, read_uuid(reader)?),
         5 => SwitchChange::Diverge(
             reader.topic_id()?,
             reader.topic_name()?,

@@ -29,14 +29,14 @@ pub struct Diverged {
 /// A change to a mirror that needs [`Feature::MirrorSwitches`](super::levels::Feature::MirrorSwitches).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SwitchChange {
-    /// Creates the reverse of the source's mirror of this name, unless it exists. Fences these topics, given their ids at the source.
-    Fence(MirrorConfig, String, BTreeMap<TopicId, Uuid>),
+    /// Creates the reverse of the source's mirror of this name, unless it exists. Fences these topics.
+    Fence(MirrorConfig, String, BTreeSet<TopicId>),
     /// Records the final ends of a topic that is being fenced.
     Settled(TopicId, BTreeMap<u32, u64>),
     /// Gives a fenced topic back to its producers.
     Release(TopicId),
-    /// Lets the mirror copy to a fenced topic.
-    Rejoin(TopicId),
+    /// Lets the mirror copy to a fenced topic, given its id at the source.
+    Rejoin(TopicId, Uuid),
     /// Renames a fenced topic, given its forks.
     Diverge(TopicId, TopicName, BTreeMap<u32, u64>),
     /// A leader reports, in an epoch, that the copy may differ from the source from this offset on.
@@ -98,11 +98,12 @@ impl MetaState {
                 self.revise_topic(*id, stored.partitions.len());
                 Ok(())
             }
-            SwitchChange::Rejoin(id) => {
+            SwitchChange::Rejoin(id, source_id) => {
                 let (stored, listed) = self.mirrored(name, *id)?;
                 require(listed.phase == MirrorPhase::Fenced)?;
                 self.edit_mirrored(name, &stored, |topic| {
                     (topic.phase, topic.ends) = (MirrorPhase::Copying, BTreeMap::new());
+                    topic.source_id = *source_id;
                 });
                 Ok(())
             }
@@ -142,7 +143,7 @@ impl MetaState {
         name: &str,
         config: &MirrorConfig,
         other: &str,
-        topics: &BTreeMap<TopicId, Uuid>,
+        topics: &BTreeSet<TopicId>,
     ) -> Result<(), Rejection> {
         require(self.mirrors.get(name).is_none_or(|mirror| {
             mirror.reverses.as_deref() == Some(other)
@@ -150,11 +151,11 @@ impl MetaState {
                 && !mirror.is_promoted
         }))?;
         let mut unlisted = Vec::new();
-        for (id, source_id) in topics {
+        for id in topics {
             let stored = self.topic(*id).ok_or(Rejection::UnknownTopic(*id))?;
             match self.mirror_of(stored) {
                 Some(mirror) => require(mirror == name)?,
-                None => unlisted.push((Arc::clone(stored), *source_id)),
+                None => unlisted.push(Arc::clone(stored)),
             }
             require(!stored.name.is_held())?;
         }
@@ -167,8 +168,8 @@ impl MetaState {
         };
         let entry = self.mirrors.entry(name.to_owned());
         entry.or_insert_with(|| Arc::new(mirror));
-        for (stored, source_id) in unlisted {
-            let ids = (stored.id, source_id);
+        for stored in unlisted {
+            let ids = (stored.id, Uuid::nil());
             self.list(name, stored.name.clone(), ids, MirrorPhase::Fencing);
             self.revise_topic(stored.id, stored.partitions.len());
         }

@@ -238,7 +238,7 @@ fn a_fenced_topic_rejoins_or_is_renamed_only_once_it_has_settled() {
         cluster.meta.topic(topic_id(1)).unwrap().name.clone(),
     );
     let fence = |other: &str| {
-        let topics = [(id, Uuid::from_u128(9))].into();
+        let topics = [id].into();
         SwitchChange::Fence(MirrorConfig::default(), other.into(), topics)
     };
     let settled = || SwitchChange::Settled(id, [(0, 7)].into());
@@ -246,7 +246,11 @@ fn a_fenced_topic_rejoins_or_is_renamed_only_once_it_has_settled() {
         |name| SwitchChange::Diverge(id, new_topic(9, name, vec![]).name, [(0, 5)].into());
     assert!(switch(cluster, fence("east")) && switch(cluster, fence("east")));
     assert!(is_mirrored(cluster, 1) && mirror(cluster).is_paused);
-    for early in [fence("other"), SwitchChange::Rejoin(id), diverge("kept")] {
+    for early in [
+        fence("other"),
+        SwitchChange::Rejoin(id, Uuid::from_u128(9)),
+        diverge("kept"),
+    ] {
         assert!(!switch(cluster, early));
     }
     assert!(!change(cluster, MirrorChange::Delete));
@@ -254,7 +258,10 @@ fn a_fenced_topic_rejoins_or_is_renamed_only_once_it_has_settled() {
     assert!(switch(cluster, fence("east")) && switch(cluster, settled()));
 
     let fenced = cluster.meta.clone();
-    assert!(switch(cluster, SwitchChange::Rejoin(id)));
+    assert!(switch(
+        cluster,
+        SwitchChange::Rejoin(id, Uuid::from_u128(9))
+    ));
     assert_eq!(
         mirror(cluster).topics[&old_name].phase,
         MirrorPhase::Copying

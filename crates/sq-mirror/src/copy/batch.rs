@@ -57,7 +57,7 @@ impl Copied {
     }
 
     /// Whether it stands for cached writes that the source may have lost. The copy may have some of those.
-    pub(super) fn is_unsynced_gap(&self) -> bool {
+    pub(crate) fn is_unsynced_gap(&self) -> bool {
         BatchHeader::parse(&self.bytes).is_some_and(|header| header.is_unsynced_gap())
     }
 
@@ -266,7 +266,11 @@ impl Comparison {
         let overlaps = |source: &mut Copied| source.offsets.start < offsets.end;
         let source = self.source.pop_front_if(overlaps);
         let is_same = match &source {
-            Some(source) if source.offsets != *offsets || !self.is_same(source, local) => false,
+            Some(source)
+                if source.offsets != *offsets || !self.is_same(source, local, is_committed) =>
+            {
+                false
+            }
             Some(source) => match source.is_committed.zip(is_committed) {
                 Some((theirs, ours)) if theirs != ours => {
                     return Err(Failure::OtherOutcome(offsets.start));
@@ -310,7 +314,7 @@ impl Comparison {
     }
 
     /// Compaction rewrites a batch, but leaves its producer and the remaining records as they were.
-    fn is_same(&self, source: &Copied, local: &Bytes) -> bool {
+    fn is_same(&self, source: &Copied, local: &Bytes, local_outcome: Option<bool>) -> bool {
         let (is_committed, source) = (source.is_committed == Some(true), &source.bytes);
         let identity = |bytes: &Bytes| {
             let header = BatchHeader::parse(bytes)?;
@@ -323,7 +327,8 @@ impl Comparison {
         if is_equal(source, local)
             || is_committed && without_transaction(source).is_some_and(|s| is_equal(&s, local))
             || as_copied().is_some_and(|(copy, _)| is_equal(source, &copy))
-            || without_transaction(local).is_some_and(|copy| is_equal(source, &copy))
+            || local_outcome == Some(true)
+                && without_transaction(local).is_some_and(|copy| is_equal(source, &copy))
         {
             return true;
         }

@@ -326,7 +326,7 @@ impl Slot {
             let kind = match failure.kind() {
                 // Without a topic id, a return could not be told from a new topic.
                 FailureKind::SourceDeleted
-                    if self.source_id.is_nil() || !cx.has(Feature::MirrorSwitches) =>
+                    if self.source_id.is_nil() || !cx.env.host.has(Feature::MirrorSwitches) =>
                 {
                     FailureKind::Retriable
                 }
@@ -380,7 +380,7 @@ impl Slot {
             .cursor
             .plan(answer, &local, &mut self.lookahead, env.now_ms())?;
         let is_compacted = local.delete_retention_ms.is_some();
-        self.compare(answer, &plan, is_compacted).await?;
+        self.compare(cx, answer, &plan, is_compacted).await?;
         let has_grown = answer.offsets.end != end || !plan.new.is_empty();
         if final_end.is_some_and(|final_end| final_end != end || has_grown) {
             self.report = Some(CopyReport::Reopened);
@@ -484,7 +484,13 @@ impl Slot {
         }
     }
 
-    async fn compare(&mut self, answer: &Answer, plan: &Plan, is_compacted: bool) -> Result<()> {
+    async fn compare(
+        &mut self,
+        cx: &Context,
+        answer: &Answer,
+        plan: &Plan,
+        is_compacted: bool,
+    ) -> Result<()> {
         let (offsets, stable) = (&plan.compared, self.position.stable);
         let mut comparison = Comparison::new(
             plan.known.clone(),
@@ -500,15 +506,15 @@ impl Slot {
         {
             verification.repeat_from(decided.max(offsets.start));
         }
+        // After a switch, the source may have a committed batch without its transaction.
+        let needs_outcomes = self.verification.is_some() || cx.mirror()?.reverses.is_some();
         let mut next = offsets.start;
         loop {
             let is_last = next >= offsets.end;
             if is_last {
                 comparison.skip_to(u64::MAX)?;
             } else {
-                let batches = if next < stable
-                    && (self.verification.is_some() || comparison.has_outcomes())
-                {
+                let batches = if next < stable && (needs_outcomes || comparison.has_outcomes()) {
                     self.log.read_with_outcomes(next, stable).await
                 } else {
                     self.log.read(next).await
@@ -622,7 +628,7 @@ impl Slot {
         let differs = listed.faults().any(|(failed, _)| *failed == index)
             || difference.is_some() && !listed.forks.contains_key(&index);
         let fork = differs.then_some(0).or(self.position.open_from());
-        match fork.filter(|_| cx.has(Feature::MirrorSwitches)) {
+        match fork.filter(|_| cx.env.host.has(Feature::MirrorSwitches)) {
             Some(fork) => (cx.propose(SwitchChange::Fork(self.id, self.epoch, fork).into())).await,
             None => Ok(()),
         }

@@ -140,6 +140,17 @@ fn marker(producer_id: i64, is_commit: bool, offset: u64) -> Bytes {
 }
 
 #[test]
+fn an_original_matches_its_copy_without_the_transaction_only_if_it_has_committed() {
+    let original = data(1, 0);
+    let copy = sq_protocol::batch::without_transaction(&original).unwrap();
+    for outcome in [Some(true), Some(false), None] {
+        let mut comparison = Comparison::new(parse(copy.clone(), 0).unwrap().0, false);
+        let checked = comparison.check(&(0..1), &original, outcome);
+        assert_eq!(checked.is_ok(), outcome == Some(true), "{outcome:?}");
+    }
+}
+
+#[test]
 fn a_transaction_that_has_just_ended_is_fetched_again_with_its_outcome() {
     for (stable, expected) in [(1, "0..1 1..2"), (2, "0..1")] {
         let mut answer = answer(0..2, &[batch(0..1, "a"), data(1, 1)]);

@@ -12,15 +12,17 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, bail, ensure};
 use sq_config::{CLEANUP_POLICY, ConfigEdit, EditKind};
 use sq_meta::{
-    Feature, Mirror, MirrorChange, MirrorConfig, MirrorPhase, MirroredTopic, SwitchChange, TopicId,
+    Feature, MetaState, Mirror, MirrorChange, MirrorConfig, MirrorPhase, MirroredTopic,
+    SwitchChange, TopicId,
 };
 use sq_protocol::admin::mirror::{MirrorOptions, Named, mirror_command};
 use sq_protocol::admin::switch::{
     DivergedTopic, FencePlan, PromotionKind, Stage, SwitchState, SwitchTopic,
 };
 use sq_storage::TopicName;
+use uuid::Uuid;
 
-use crate::context::Context;
+use crate::context::{Context, some_of};
 use crate::filter::Filter;
 use crate::setup::{begin, check_brokers, check_source, options, with_options};
 use crate::source::Source;
@@ -80,6 +82,7 @@ fn describe_topic(mirror: &Mirror, name: &TopicName, topic: &MirroredTopic) -> S
             _ if mirror.promotion_of(name).is_some() => Stage::Promoting,
             MirrorPhase::Adopting | MirrorPhase::Copying => Stage::Copying,
         },
+        id: topic.id.uuid().to_string(),
         source_id: topic.source_id.to_string(),
         is_source_deleted: topic.is_source_deleted(),
         fault: topic.faults().next().map(|(_, fault)| fault.reason.clone()),
@@ -126,49 +129,31 @@ pub(crate) async fn fence(
     dry_run: bool,
 ) -> Result<FencePlan> {
     cx.env.host.require("a switch", Feature::MirrorSwitches)?;
-    let path = MirrorOptions {
-        source_config: Some(source_config),
-        ..MirrorOptions::default()
-    };
-    let mut config = with_options(MirrorConfig::default(), path)?;
-    config.source_cluster_id = check_brokers(cx, &config.source_config).await?;
     let source = &mut Source::default();
-    let theirs = read_other(cx, source, &config, &other).await?;
-    let inherited = MirrorOptions {
-        source_config: None,
-        ..theirs.options.clone()
-    };
-    let mut mirror = cx.mirror().map_or_default(|mirror| Mirror::clone(&mirror));
-    if mirror.id == 0 {
-        mirror.config = with_options(config, inherited)?;
-    }
-    let left_out = list_shared_topics(cx, source, &mut mirror, &theirs).await?;
-    // The way back must work before anything is fenced.
-    let (_, mut unlisted) = check_source(cx, source, &mirror).await?;
-    let follows_access = theirs.options.follows_access == Some(true);
-    if follows_access {
-        access::read(cx, source, &mirror.config).await?;
-    }
+    let (mut mirror, theirs) = reverse_mirror(cx, source, source_config, &other).await?;
+    let uncopied = add_fenced_topics(cx, &mut mirror, &theirs)?;
+    // One that is created later is fenced once the other mirror has it.
+    ensure!(
+        uncopied.is_empty() || !dry_run,
+        "the standby lacks {}; wait until its mirror has them, give that mirror's user the Describe permission on them, or \
+         exclude them",
+        some_of(uncopied).join(", ")
+    );
+    let unlisted = check_way_back(cx, source, &mirror, &theirs).await?;
     let fenced = mirror.topics.iter().filter(|(_, t)| t.phase.is_fenced());
     let fenced: Vec<_> = fenced.map(|(name, t)| (name.clone(), t.id)).collect();
-    let mut plan = FencePlan {
-        topics: fenced.iter().map(|(name, _)| name.to_string()).collect(),
-        diverged: Vec::new(),
-        left_out,
-    };
+    let topics = fenced.iter().map(|(name, _)| name.to_string()).collect();
     if dry_run {
         let compared = compare(cx, &theirs, fenced, false).await?.into_iter();
-        plan.diverged = compared.filter_map(|(_, diverged)| diverged).collect();
-        return Ok(plan);
+        let diverged = compared.filter_map(|(.., diverged)| diverged).collect();
+        return Ok(FencePlan { topics, diverged });
     }
-    unlisted.retain(|name| !mirror.topics.contains_key(name));
-    let ids = mirror.topics.values().filter(|t| t.phase.is_fenced());
-    let ids = ids.map(|topic| (topic.id, topic.source_id)).collect();
+    let ids = fenced.iter().map(|(_, id)| *id).collect();
     let mut changes = vec![
         SwitchChange::Fence(mirror.config.clone(), other, ids).into(),
         begin(cx, source, &mirror.config, &unlisted).await?,
     ];
-    if follows_access {
+    if theirs.options.follows_access == Some(true) {
         // What the new primary has revoked since it stopped following is then revoked here.
         let followed = SwitchChange::Followed(theirs.followed_access, BTreeSet::new());
         changes.extend([SwitchChange::FollowAccess(true).into(), followed.into()]);
@@ -177,41 +162,100 @@ pub(crate) async fn fence(
     let stored = cx.mirror()?;
     let is_stored = mirror.topics.keys().all(|n| stored.topics.contains_key(n));
     ensure!(is_stored, "the topics have just changed; try again");
-    Ok(plan)
+    let diverged = Vec::new();
+    Ok(FencePlan { topics, diverged })
 }
 
-/// Adds the topics that both clusters have to `mirror`. Returns the selected ones that only this cluster has.
-async fn list_shared_topics(
+/// This mirror as it is, or as it would be created, and the source's mirror of this cluster.
+async fn reverse_mirror(
     cx: &Context,
     source: &mut Source,
+    source_config: String,
+    other: &str,
+) -> Result<(Mirror, SwitchState)> {
+    let path = MirrorOptions {
+        source_config: Some(source_config),
+        ..MirrorOptions::default()
+    };
+    let mut config = with_options(MirrorConfig::default(), path)?;
+    config.source_cluster_id = check_brokers(cx, &config.source_config).await?;
+    let theirs = read_other(cx, source, &config, other).await?;
+    let inherited = MirrorOptions {
+        source_config: None,
+        ..theirs.options.clone()
+    };
+    let mut mirror = cx.mirror().map_or_default(|mirror| Mirror::clone(&mirror));
+    if mirror.id == 0 {
+        mirror.config = with_options(config, inherited)?;
+    }
+    Ok((mirror, theirs))
+}
+
+/// Adds the topics that the other mirror has or selects. Returns those that it may still copy, which are left out.
+fn add_fenced_topics(
+    cx: &Context,
     mirror: &mut Mirror,
     theirs: &SwitchState,
-) -> Result<BTreeSet<String>> {
-    let filter = Filter::of_topics(&mirror.config)?;
-    let listed = source.topics(&cx.env, &mirror.config, None).await?;
-    let listed = listed.iter().filter(|topic| !topic.is_internal);
-    let ids = listed.filter_map(|topic| Some((topic.name.as_ref()?.as_str(), topic.topic_id)));
-    let (ids, state): (BTreeMap<_, _>, _) = (ids.collect(), cx.env.state());
-    let mut left_out = BTreeSet::new();
+) -> Result<Vec<String>> {
+    let (filter, state) = (Filter::of_topics(&mirror.config)?, cx.env.state());
+    let mut uncopied = Vec::new();
     for stored in state.topics().filter(|t| cx.env.host.is_visible(t.id)) {
-        let (name, copy) = (&stored.name, theirs.topics.get(stored.name.as_str()));
-        let is_wanted = copy.is_some() || filter.selects(name.as_str());
-        if !is_wanted || mirror.topics.contains_key(name) {
+        let (name, is_copied) = (
+            &stored.name,
+            theirs.topics.contains_key(stored.name.as_str()),
+        );
+        let is_kept = mirror.diverged.contains_key(&stored.id);
+        if !is_copied && !filter.selects(name.as_str())
+            || is_kept
+            || mirror.topics.contains_key(name)
+        {
             continue;
         }
-        match (ids.get(name.as_str()), state.mirror_of(stored)) {
-            (None, _) if copy.is_some_and(|copy| copy.stage != Stage::Promoted) => {
-                bail!("the source's user needs the Describe permission on {name}")
-            }
-            (None, _) => drop(left_out.insert(name.to_string())),
-            (Some(_), Some(other)) => bail!("{name} is a copy in mirror {other}; promote it first"),
-            (Some(source_id), None) => {
-                let topic = MirroredTopic::new(stored.id, *source_id, MirrorPhase::Fencing);
-                mirror.topics.insert(name.clone(), Arc::new(topic));
-            }
+        if let Some(other) = state.mirror_of(stored) {
+            bail!("{name} is a copy in mirror {other}; promote it first");
+        } else if is_copied || theirs.is_promoted {
+            let topic = MirroredTopic::new(stored.id, Uuid::nil(), MirrorPhase::Fencing);
+            mirror.topics.insert(name.clone(), Arc::new(topic));
+        } else {
+            uncopied.push(name.to_string());
         }
     }
-    Ok(left_out)
+    Ok(uncopied)
+}
+
+/// Checks that `mirror` can read all that it will follow. Returns the source's topics that are new to it.
+async fn check_way_back(
+    cx: &Context,
+    source: &mut Source,
+    mirror: &Mirror,
+    theirs: &SwitchState,
+) -> Result<Vec<TopicName>> {
+    let (_, mut readable) = check_source(cx, source, mirror).await?;
+    let names: BTreeSet<_> = readable.iter().map(TopicName::as_str).collect();
+    let copies = theirs
+        .topics
+        .iter()
+        .filter(|(_, t)| t.stage != Stage::Promoted);
+    let mut shared = copies.filter(|(name, _)| mirror.topics.contains_key(name.as_str()));
+    if let Some((name, _)) = shared.find(|(name, _)| !names.contains(name.as_str())) {
+        bail!("the source's user needs the Describe permission on {name}");
+    }
+    if theirs.options.follows_access == Some(true) {
+        access::read(cx, source, &mirror.config).await?;
+    }
+    readable.retain(|name| !mirror.topics.contains_key(name));
+    Ok(readable)
+}
+
+/// Whether a switch has made this cluster a standby that copies topics of this name. A producer that has not moved must not
+/// create one here.
+pub fn is_reserved(state: &MetaState, topic: &str) -> bool {
+    let mut mirrors = state.mirrors().values();
+    mirrors.any(|mirror| {
+        let selects =
+            || Filter::of_topics(&mirror.config).is_ok_and(|filter| filter.selects(topic));
+        mirror.reverses.is_some() && !mirror.is_promoted && selects()
+    })
 }
 
 /// The offset from which each partition of a topic differs from its promoted copy, if it does.
@@ -232,25 +276,29 @@ async fn compare(
     theirs: &SwitchState,
     mut topics: Vec<(TopicName, TopicId)>,
     is_fenced: bool,
-) -> Result<Vec<(TopicId, Option<DivergedTopic>)>> {
+) -> Result<Vec<(TopicName, TopicId, Option<DivergedTopic>)>> {
     let copy = |name: &TopicName| theirs.topics.get(name.as_str());
     topics
         .retain(|(name, _)| copy(name).map_or(theirs.is_promoted, |c| c.stage == Stage::Promoted));
     let ids: Vec<_> = topics.iter().map(|(_, id)| *id).collect();
     let all_ends = peers::end_offsets(&cx.env, &ids, is_fenced).await;
-    let compared = topics.iter().zip(all_ends).map(|((name, id), ends)| {
-        ensure!(ends.are_all, "a leader of {name} does not answer");
-        let from_offsets = forks(*id, &ends.known, copy(name));
-        if from_offsets.is_empty() {
-            return Ok((*id, None));
-        }
-        let diverged = DivergedTopic {
-            topic: name.to_string(),
-            kept_as: new_name(cx, name)?,
-            from_offsets,
-        };
-        Ok((*id, Some(diverged)))
-    });
+    let compared = topics
+        .iter()
+        .cloned()
+        .zip(all_ends)
+        .map(|((name, id), ends)| {
+            ensure!(ends.are_all, "a leader of {name} does not answer");
+            let from_offsets = forks(id, &ends.known, copy(&name));
+            if from_offsets.is_empty() {
+                return Ok((name, id, None));
+            }
+            let diverged = DivergedTopic {
+                topic: name.to_string(),
+                kept_as: new_name(cx, &name)?,
+                from_offsets,
+            };
+            Ok((name, id, Some(diverged)))
+        });
     compared.collect()
 }
 
@@ -272,10 +320,11 @@ pub(crate) async fn rejoin(cx: &Context) -> Result<()> {
     let theirs = reread_other(cx).await?;
     ensure!(theirs.is_promoted, "the other cluster is not promoted");
     let mut level = Vec::new();
-    for (id, diverged) in compare(cx, &theirs, fenced, true).await? {
-        match diverged {
-            Some(diverged) => keep(cx, id, diverged).await?,
-            None => level.push(SwitchChange::Rejoin(id).into()),
+    for (name, id, diverged) in compare(cx, &theirs, fenced, true).await? {
+        if let Some(diverged) = diverged {
+            keep(cx, id, diverged).await?;
+        } else if let Some(copy) = theirs.topics.get(name.as_str()) {
+            level.push(SwitchChange::Rejoin(id, copy.id.parse()?).into());
         }
     }
     cx.propose_all(level).await
@@ -328,9 +377,10 @@ pub(crate) async fn release(cx: &Context) -> Result<usize> {
 
 #[test]
 fn a_partition_is_level_only_if_it_ends_where_a_true_copy_of_it_does() {
-    let id = TopicId::from_uuid(uuid::Uuid::from_u128(1));
+    let id = TopicId::from_uuid(Uuid::from_u128(1));
     let mut copy = SwitchTopic {
         stage: Stage::Promoted,
+        id: String::new(),
         source_id: id.uuid().to_string(),
         is_source_deleted: false,
         fault: None,
@@ -340,7 +390,7 @@ fn a_partition_is_level_only_if_it_ends_where_a_true_copy_of_it_does() {
     let ends = [(0, 7), (1, 9), (2, 6), (3, 7), (4, 0), (5, 0)].into();
     let expected = [(1, 7), (2, 6), (3, 5), (4, 0), (5, 0)];
     assert_eq!(forks(id, &ends, Some(&copy)), expected.into());
-    copy.source_id = uuid::Uuid::nil().to_string();
+    copy.source_id = Uuid::nil().to_string();
     for other in [Some(&copy), None] {
         assert_eq!(forks(id, &[(0, 7)].into(), other), [(0, 0)].into());
     }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
+use futures_util::future::try_join_all;
 use sq_meta::{MirrorPhase, SwitchChange};
 
 use super::topics_in;
@@ -76,10 +77,10 @@ pub(crate) async fn stop(cx: &Context, writer: Writer) -> Option<Shards> {
             let filter = Filter::of_groups(&cx.mirror().ok()?.config).ok()?;
             let selects: GroupFilter = Arc::new(move |id| filter.selects(id));
             let shards = host.shards().await.ok()?;
-            for shard in &shards.led {
-                let (ids, selects) = (Arc::clone(&ids), Arc::clone(&selects));
-                host.hand_over_offsets(*shard, ids, selects).await.ok()?;
-            }
+            let hand_over = |shard: &u32| {
+                host.hand_over_offsets(*shard, Arc::clone(&ids), Arc::clone(&selects))
+            };
+            try_join_all(shards.led.iter().map(hand_over)).await.ok()?;
             Some(shards)
         }
     }

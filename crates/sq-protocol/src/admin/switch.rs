@@ -40,6 +40,7 @@ pub enum PromotionKind {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SwitchTopic {
     pub stage: Stage,
+    pub id: String,
     pub source_id: String,
     pub is_source_deleted: bool,
     /// Why the copy of a partition has stopped.
@@ -65,8 +66,6 @@ pub struct FencePlan {
     pub topics: BTreeSet<String>,
     /// Those of them that would be renamed, as they are now.
     pub diverged: Vec<DivergedTopic>,
-    /// The topics that the filters select, and that the new primary lacks. They stay as they are.
-    pub left_out: BTreeSet<String>,
 }
 
 /// A topic of the old primary with records that the new one lacks.
@@ -191,6 +190,7 @@ mod tests {
         let topics = ('a'..).zip(topics).map(|(name, (stage, end))| {
             let topic = SwitchTopic {
                 stage: *stage,
+                id: String::new(),
                 source_id: String::new(),
                 is_source_deleted: false,
                 fault: None,

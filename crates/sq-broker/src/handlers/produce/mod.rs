@@ -172,8 +172,7 @@ pub(crate) async fn begin(
     let timeout_ms = timeout_ms.filter(|ms| *ms > 0 && request.acks != ACKS_NONE);
     let deadline =
         timeout_ms.map(|ms| broker.clock.now() + Duration::from_millis(ms).max(MIN_TIMEOUT));
-    let writing = broker.topics.begin_write();
-    let current = broker.topics.current();
+    let (current, writing) = broker.topics.begin_write();
     let id = request
         .transactional_id
         .as_deref()
@@ -690,6 +689,46 @@ mod tests {
             let current = broker.topics.current();
             let partition = current.by_name("t").unwrap().partition(0).unwrap();
             assert_eq!(partition.reader().await.unwrap().end_offset(), 2);
+        });
+    }
+
+    #[test]
+    fn a_fence_waits_for_the_requests_that_came_before_it() {
+        block_on(async {
+            let (fs, clock) = (disk(1).await, VirtualClock::new());
+            let broker = testing::broker(&fs, &clock, |_| {}).await;
+            let topic = broker.topics.create(testing::new_topic("t")).await.unwrap();
+            let (id, (_going_on, mut stop)) = (topic.record.id, watch::channel(false));
+            let earlier = begin(
+                &broker,
+                9,
+                request(0, 10),
+                MemoryPermit::nothing(),
+                &mut stop,
+            )
+            .await;
+            let fence = sq_meta::SwitchChange::Fence(
+                sq_meta::MirrorConfig::default(),
+                "m".into(),
+                [id].into(),
+            );
+            let fence = sq_meta::Operation::Mirror("m".into(), Box::new(fence.into()));
+            in_time(&clock, broker.topics.commit(fence)).await.unwrap();
+            let later = begin(
+                &broker,
+                9,
+                request(1, 10),
+                MemoryPermit::nothing(),
+                &mut stop,
+            )
+            .await;
+            assert!(!broker.topics.has_no_writes(id));
+            let code =
+                |outcome: Outcome| outcome.response.responses[0].partition_responses[0].error_code;
+            assert_eq!(code(in_time(&clock, earlier.finish()).await), 0);
+            assert!(broker.topics.has_no_writes(id));
+            let refusal = code(in_time(&clock, later.finish()).await);
+            assert_eq!(refusal, ResponseError::PolicyViolation.code());
         });
     }
 

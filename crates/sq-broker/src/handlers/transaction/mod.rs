@@ -141,8 +141,7 @@ pub(super) async fn add_partitions(
     {
         broker.topics.catch_up().await;
     }
-    let _writing = broker.topics.begin_write();
-    let current = broker.topics.current();
+    let (current, _writing) = broker.topics.begin_write();
     let find = |name: &str, index| {
         let topic = current
             .by_name(name)

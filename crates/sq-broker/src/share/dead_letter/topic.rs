@@ -176,7 +176,7 @@ pub(super) async fn append(
 /// The side of the dead-letter partition's leader.
 pub(in crate::share) async fn serve(env: &Env, request: Append) -> Appended {
     let storing = async {
-        let _writing = env.topics.upgrade().ok_or(STOPPING)?.begin_write();
+        let (_, _writing) = env.topics.upgrade().ok_or(STOPPING)?.begin_write();
         let topic = env.topic(Uuid::from_u64_pair(request.topic_high, request.topic_low));
         let topic = topic.ok_or("its leader does not know the topic")?;
         check(&topic)?;
