@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Command};
 use clap_complete::Shell;
+use sq_util::words::command_name;
 
 /// Arguments of `sq completions`.
 #[derive(Clone, Debug, Args)]
@@ -19,7 +20,7 @@ impl CompletionsArgs {
     pub fn run(self, mut command: Command) -> ExitCode {
         // The generator panics on a write error, such as a closed pipe.
         let mut script = Vec::new();
-        clap_complete::generate(self.shell, &mut command, "sq", &mut script);
+        clap_complete::generate(self.shell, &mut command, command_name(), &mut script);
         super::finish::<String>(&script, Ok(()))
     }
 }

@@ -78,7 +78,10 @@ pub use user::UserArgs;
 
 /// Prints a command's output and returns its exit code.
 pub fn finish<E: Display>(output: &[u8], result: Result<(), E>) -> ExitCode {
-    let written = terminal::write(std::io::stdout(), output);
+    let written = terminal::write(
+        std::io::stdout(),
+        &sq_util::words::with_command_name(output),
+    );
     let lost = match written {
         // A closed pipe (`| head`) is not a failure.
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {

@@ -6,6 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use clap::Args;
 use serde_json::Value;
 use sq_config::Unit;
+use sq_util::words;
 use unicode_width::UnicodeWidthStr as _;
 
 /// One very long id should not widen every row.
@@ -15,7 +16,8 @@ const MAX_COLUMN_WIDTH: usize = 100;
 ///
 /// A message that may suggest a command goes through the command's [`Context`](crate::Context).
 pub fn note(message: impl std::fmt::Display) {
-    let _ = crate::terminal::write(io::stderr(), format!("sq: {message}\n").as_bytes());
+    let line = format!("{}: {message}\n", words::command_name());
+    let _ = crate::terminal::write(io::stderr(), &words::with_command_name(line.as_bytes()));
 }
 
 /// The output format of a command.
@@ -165,7 +167,7 @@ fn plain(value: &Value) -> String {
 fn duration(value: &Value, per_second: u64, units: &[&str]) -> Option<String> {
     Some(match value.as_u64()? / per_second {
         ..60 => scaled(value.as_f64()?, 1000.0, units),
-        seconds => humantime::format_duration(Duration::from_secs(seconds)).to_string(),
+        seconds => words::duration(seconds),
     })
 }
 

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use anyhow::{Result, anyhow, ensure};
 use clap::Args;
 use sq_protocol::admin::undo::{Held, UndoRequest, Undone, undo_command};
+use sq_util::words::counted;
 
 use crate::admin::call_admin;
 use crate::cluster_client::{Broker, ClusterClient, Route};
@@ -88,11 +89,7 @@ impl UndoSinceArgs {
                 dry_run: !self.yes,
             };
             let undone = call_admin(client, Route::Coordinator(&id), &command).await;
-            rows.push((
-                "group",
-                id,
-                undone.map(|all| format!("{} offsets", all.len())),
-            ));
+            rows.push(("group", id, undone.map(|all| counted(all.len(), "offset"))));
         }
         Ok(())
     }
@@ -148,7 +145,7 @@ impl UndoSinceArgs {
 
     fn summary(&self, undone: &Undone) -> String {
         let offsets: u64 = undone.partitions.iter().filter_map(|p| p.offsets).sum();
-        let mut parts = vec![format!("{offsets} offsets")];
+        let mut parts = vec![counted(offsets, "offset")];
         let newcomer = undone.newcomer.iter();
         parts.extend(newcomer.map(|name| format!("the topic that had the name is {name}")));
         let denials = undone.denials.iter();

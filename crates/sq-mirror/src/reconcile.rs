@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result};
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use sq_meta::{Evidence, Finding, Mirror};
 use sq_storage::TopicName;
+use sq_util::words::counted;
 
 use crate::context::{Context, some_of};
 use crate::filter::Filter;
@@ -39,7 +40,10 @@ pub(crate) fn stored(mirror: &Mirror, evidence: &Evidence) -> BTreeSet<Finding> 
             findings
                 .extend(text.map(|text| Finding::Difference(format!("{name}/{index}: {text}"))));
         }
-        let text = format!("{name}: the source deleted {missed} offsets before they were copied");
+        let text = format!(
+            "{name}: the source deleted {} before they were copied",
+            counted(missed, "offset")
+        );
         match missed {
             0 => {}
             // Kafka Streams deletes what it has processed.

@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use base64::display::Base64Display;
 use base64::prelude::BASE64_STANDARD;
 use serde::Serialize;
+use sq_util::words::counted;
 
 use crate::error::{Error, Result, error};
 use crate::limits::{MAX_DECODED_BYTES, USUAL_BYTES};
@@ -45,7 +46,12 @@ impl Output {
 
     pub(crate) fn warn_of_spare_bytes(&mut self, spare: usize) {
         if spare > 0 {
-            self.warn(|| error!("{spare} bytes at the end are not shown; the schema may be another than the writer's"));
+            self.warn(|| {
+                error!(
+                    "{} at the end cannot be shown; the schema may be another than the writer's",
+                    counted(spare, "byte")
+                )
+            });
         }
     }
 

@@ -14,4 +14,5 @@ pub mod testing;
 pub mod text;
 pub mod throttle;
 pub mod user_path;
+pub mod words;
 pub mod work_timer;

@@ -7,6 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use sq_sim::{Clock, SystemClock};
+use sq_util::words::with_command_name;
 use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder};
 
 /// Lines queued before new ones are dropped.
@@ -108,7 +109,9 @@ impl LogLines {
                 self.1.wrap("WARN", notice.as_bytes())
             }
         };
-        let _ = queue.writer.write_all(&[&notice, line].concat());
+        let _ = queue
+            .writer
+            .write_all(&[&notice, &*with_command_name(line)].concat());
         if counter.dropped_lines() == dropped {
             queue.reported_drops = dropped;
         }

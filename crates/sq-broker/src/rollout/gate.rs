@@ -10,9 +10,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use sq_meta::BrokerId;
+use sq_util::words::counted;
 
+use super::name_brokers;
 use super::survey::{Need, Placement, Presence, Survey};
-use super::{count_of, name_brokers};
 
 /// How long a restarted broker waits for a repair that makes no progress.
 const PATIENCE: Duration = Duration::from_mins(1);
@@ -182,7 +183,7 @@ impl Gate {
             VERIFICATION_PATIENCE
         };
         (idle < patience && now < VERIFICATION_PATIENCE).then(|| {
-            let most = count_of(self.unverified.most, "replica");
+            let most = counted(self.unverified.most, "replica");
             format!(
                 "verifying what may be short after the loss of the journal: {left} of {most} left"
             )
@@ -207,7 +208,7 @@ impl Gate {
             return Some(reason);
         }
         (damaged > 0 && idle < SHORT_PATIENCE).then(|| {
-            let most = count_of(self.damage.most, "replica");
+            let most = counted(self.damage.most, "replica");
             format!("restoring what is missing or damaged on this disk: {damaged} of {most} left")
         })
     }
@@ -258,7 +259,7 @@ impl Lack {
     fn describe(&self, most: usize) -> Vec<String> {
         let mut lines = Vec::new();
         if self.total() > 0 {
-            let (left, most) = (self.total(), count_of(most, "segment"));
+            let (left, most) = (self.total(), counted(most, "segment"));
             lines.push(format!("waiting for replicas: {left} of {most} left"));
         }
         if !self.repair_of.is_empty() && self.room < self.repair {
@@ -271,14 +272,14 @@ impl Lack {
         if self.room > 0 {
             lines.push(format!(
                 "no disk has room for {}; free space, add a broker or lower the replication factor",
-                count_of(self.room, "segment")
+                counted(self.room, "segment")
             ));
         }
         if self.source > 0 {
             lines.push(format!(
                 "no live replica of {}; start {} on the old disk, or give up the records with \
                  `sq cluster decommission ID --force`",
-                count_of(self.source, "segment"),
+                counted(self.source, "segment"),
                 name_brokers(&self.sources)
             ));
         }

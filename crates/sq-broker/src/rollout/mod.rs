@@ -259,8 +259,3 @@ fn name_brokers(ids: &BTreeSet<BrokerId>) -> String {
     let noun = if ids.len() == 1 { "broker" } else { "brokers" };
     format!("{noun} {}", names.join(", "))
 }
-
-/// `1 segment` or `2 segments`.
-fn count_of(count: usize, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
-}

@@ -7,9 +7,10 @@ use std::collections::BTreeSet;
 
 use sq_meta::BrokerId;
 use sq_protocol::admin::cluster::{StopCheck, StopRisk};
+use sq_util::words::counted;
 
+use super::name_brokers;
 use super::survey::{Presence, Survey};
-use super::{count_of, name_brokers};
 
 pub(super) fn check(survey: &Survey, broker: BrokerId, ignore_permanent: bool) -> StopCheck {
     let mut risks = Vec::new();
@@ -93,7 +94,7 @@ fn quorum(survey: &Survey, broker: BrokerId) -> Option<StopRisk> {
             "it is the only voter, so the cluster stops with it; three brokers avoid that";
         Some(permanent("quorum", message.to_owned()))
     } else {
-        let voters = count_of(voters, "voter");
+        let voters = counted(voters, "voter");
         let message =
             format!("the metadata quorum needs {needed} of {voters}, and would have {left}");
         Some(risk("quorum", message + &down(survey, broker)))
@@ -112,7 +113,7 @@ fn writes(survey: &Survey, broker: BrokerId) -> Vec<StopRisk> {
         needing_more.map(|(_, count)| count).sum()
     };
     let message = |count, brokers| {
-        let (count, brokers) = (count_of(count, "partition"), count_of(brokers, "broker"));
+        let (count, brokers) = (counted(count, "partition"), counted(brokers, "broker"));
         format!("{count} would reject writes, since min.insync.replicas needs more than {brokers}")
     };
     let (always, now) = (above(all), above(live) - above(all));
@@ -148,17 +149,17 @@ fn segments(survey: &Survey, broker: BrokerId) -> Vec<StopRisk> {
     if last > 0 {
         let message = format!(
             "it has the last live replica of {}",
-            count_of(last, "segment")
+            counted(last, "segment")
         );
         risks.push(risk("last-replica", message + &wait));
     }
     if few > 0 {
-        let few = count_of(few, "segment");
+        let few = counted(few, "segment");
         let message = format!("{few} would have fewer live replicas than min.insync.replicas");
         risks.push(risk("under-replicated", message + &wait));
     }
     if unreplicated > 0 {
-        let count = count_of(unreplicated, "segment");
+        let count = counted(unreplicated, "segment");
         let message = format!("it has the only replica of {count} with a replication factor of 1");
         risks.push(
             if survey.members.get(&broker).is_some_and(|m| m.is_draining) {
@@ -197,7 +198,7 @@ fn damage(survey: &Survey, broker: BrokerId) -> Option<StopRisk> {
         }
     }
     (segments > 0).then(|| {
-        let (segments, holders) = (count_of(segments, "segment"), name_brokers(&holders));
+        let (segments, holders) = (counted(segments, "segment"), name_brokers(&holders));
         let message = format!(
             "it may have {copy} of {segments}, because replicas on {holders} are \
              missing, damaged or not checked yet; wait for repair, or see the log there"

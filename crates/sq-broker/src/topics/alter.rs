@@ -9,6 +9,7 @@ use std::sync::Arc;
 use sq_config::{ConfigEdit, REPLICATION_FACTOR, TopicConfigError, TopicOverrides, Violation};
 use sq_meta::{Note, Operation, ProposeError, Rejection, UndoChange};
 use sq_partition::metadata::{FeatureUnavailable, MetaError, TopicId};
+use sq_util::words::counted;
 
 use super::change::{MAX_ATTEMPTS, check_parts};
 use super::factor::with_max_factor;
@@ -27,7 +28,8 @@ pub(crate) enum Alteration {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AlterError {
     #[error(
-        "the topic has {current} partitions; the new count must be higher and at most {MAX_PARTITIONS_PER_TOPIC}, not {requested}"
+        "the topic has {}; the new count must be higher and at most {MAX_PARTITIONS_PER_TOPIC}, not {requested}",
+        counted(current, "partition")
     )]
     Partitions { current: u32, requested: i32 },
     #[error(transparent)]

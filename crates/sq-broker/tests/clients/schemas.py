@@ -192,7 +192,7 @@ def doubts(scenario: Scenario, registry: MockRegistry) -> None:
     scenario.store("notes", b"k", padded)
     (line,) = scenario.decoded("notes")
     expect(line["value"], {"text": "caf"})
-    expect_in("1 bytes at the end", line["value_warning"])
+    expect_in("1 byte at the end", line["value_warning"])
     expect_in("pass --json", scenario.sq("consume", "notes", CONFIG, "--decode", fails=True))
     produce = ("produce", "notes", CONFIG, "--json", "--encode")
     scenario.sq(*produce, lines=json.dumps(line))

@@ -166,3 +166,24 @@ fn the_undo_that_a_trim_suggests_lasts_beside_retention_checks() {
         assert_eq!(read, "a\nb\nc\n");
     }
 }
+
+#[test]
+fn the_packaged_command_calls_itself_by_its_own_name() {
+    let dir = TempDir::new().unwrap();
+    std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_sq"), dir.path().join("sq-broker")).unwrap();
+    let run = |line: &str| shell(&dir, &format!("./sq-broker {line}")).run_to_exit();
+    let said = String::from_utf8(run("profile create a -b 127.0.0.1:1").stderr).unwrap();
+    assert!(
+        said.starts_with("sq-broker: ") && said.contains("`sq-broker profile use a`"),
+        "{said}"
+    );
+    fs::write(
+        dir.path().join("completions"),
+        run("completions bash").stdout,
+    )
+    .unwrap();
+    let complete = "source completions; COMP_WORDS=(sq-broker topic cr); COMP_CWORD=2; \
+                    $(complete -p sq-broker | grep -o _sq[^\\ ]*) sq-broker cr topic; echo $COMPREPLY";
+    let completed = shell(&dir, &format!("bash -c '{complete}'")).run_to_exit();
+    assert_eq!(String::from_utf8(completed.stdout).unwrap(), "create\n");
+}

@@ -10,6 +10,7 @@ use rand::rngs::SysRng;
 use sq_client::share::{Locked, ShareConsumer};
 use sq_protocol::batch;
 use sq_sim::{Clock, SystemClock};
+use sq_util::words::counted;
 
 use super::ConsumeArgs;
 use super::format::Consumed;
@@ -85,7 +86,7 @@ async fn print_all(
                 break;
             }
             let what = waiting.map_or("some partitions".to_owned(), |records| {
-                format!("{records} records")
+                counted(records, "record")
             });
             ensure!(
                 SystemClock.now() < deadline,

@@ -14,9 +14,10 @@ use sq_client::{Config, Dialer};
 use sq_meta::Acl;
 use sq_protocol::admin::mirror::mirror_command;
 use sq_security::acl::code::{ALLOW, ANY, PREFIXED};
+use sq_util::words::counted;
 
+use super::Target;
 use super::status::printable;
-use super::{Target, counted};
 use crate::cluster_client::{ClusterClient, Route, check};
 use crate::credentials::SecurityFlags;
 use crate::output::{Format, note};
@@ -63,7 +64,7 @@ impl CopyAclsArgs {
             if !others.is_empty() {
                 note(listed.trim_end());
             }
-            let count = counted(creations.len() as u64, "ACL");
+            let count = counted(creations.len(), "ACL");
             note(format_args!(
                 "nothing was changed; pass --yes to add {count}"
             ));
@@ -88,10 +89,7 @@ impl CopyAclsArgs {
             "{listed}pass --remove-others if the source has revoked these, or --keep-others if they are this cluster's own"
         );
         remove(client, &others).await?;
-        note(format_args!(
-            "removed {}",
-            counted(others.len() as u64, "ACL")
-        ));
+        note(format_args!("removed {}", counted(others.len(), "ACL")));
         Ok(())
     }
 }

@@ -16,6 +16,7 @@ use sq_protocol::admin::command;
 use sq_protocol::admin::mirror::{
     Found, MirrorAction, MirrorOptions, Named, mirror_command, mirrors_command,
 };
+use sq_util::words::counted;
 
 use crate::admin::call_admin;
 use crate::cluster_client::{Broker, ClusterClient, Route};
@@ -376,9 +377,9 @@ fn announce(target: &Target, found: &Found) {
     note(format_args!(
         "cluster {} has {} with {}, and {}, to copy",
         found.source_cluster_id.escape_debug(),
-        counted(found.topics as u64, "topic"),
+        counted(found.topics, "topic"),
         counted(found.partitions, "partition"),
-        counted(found.groups as u64, "group"),
+        counted(found.groups, "group"),
     ));
     note(
         "the source lists only the topics and groups that its user has the Describe permission on",
@@ -390,10 +391,6 @@ fn announce(target: &Target, found: &Found) {
             .context()
             .note(format_args!("warning: {}", status::printable(line)));
     }
-}
-
-fn counted(count: u64, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 #[cfg(test)]

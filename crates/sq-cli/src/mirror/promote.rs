@@ -10,9 +10,10 @@ use serde_json::json;
 use sq_protocol::admin::failure::Kind;
 use sq_protocol::admin::mirror::{MirrorStatus, PromotionStep, TopicStatus, mirror_command};
 use sq_sim::{Clock, Instant, SystemClock};
+use sq_util::words::{counted, duration};
 
 use super::status::{findings, names, printable, problems, topics_table};
-use super::{Session, Target, counted, describe};
+use super::{Session, Target, describe};
 use crate::output::{Format, note};
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -77,7 +78,7 @@ impl PromoteArgs {
             }
             note(format_args!(
                 "nothing was changed; pass --yes to promote {}",
-                counted(open.len() as u64, "topic")
+                counted(open.len(), "topic")
             ));
             return Ok(render(false, &open, format));
         } else {
@@ -298,7 +299,7 @@ fn lost_span(complete_at_ms: Option<u64>, now_ms: u64) -> String {
     format!(
         "warning: what the source has received since {} may be lost; that is the last {}",
         humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(at_ms)),
-        humantime::format_duration(Duration::from_secs((now_ms - at_ms).div_ceil(1000))),
+        duration((now_ms - at_ms).div_ceil(1000)),
     )
 }
 

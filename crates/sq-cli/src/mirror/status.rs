@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::Result;
 use sq_protocol::admin::mirror::{MirrorOptions, MirrorStatus, TopicStatus, Totals};
 use sq_protocol::admin::switch::DivergedTopic;
+use sq_util::words::counted;
 
 use crate::output::{Cell, Format, Table, note};
 
@@ -212,7 +213,8 @@ pub(super) fn problems(status: &MirrorStatus, is_selected: impl Fn(&str) -> bool
         }
         if let missed @ 1.. = topic.totals.missed_records {
             lines.push(format!(
-                "warning: the source deleted {missed} offsets of {name} before they were copied"
+                "warning: the source deleted {} of {name} before they were copied",
+                counted(missed, "offset")
             ));
         }
     }

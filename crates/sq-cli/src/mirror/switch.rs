@@ -12,10 +12,11 @@ use sq_protocol::admin::switch::{
     FencePlan, Obstacle, PromotionKind, Step, SwitchState, next_step,
 };
 use sq_sim::{Clock, SystemClock};
+use sq_util::words::counted;
 
 use super::promote::{POLL_INTERVAL, Progress, differences, indented};
 use super::status::{divergence, findings, names, printable, problems};
-use super::{Session, Target, absolute, counted, describe};
+use super::{Session, Target, absolute, describe};
 use crate::cluster_client::{Broker, quoted};
 use crate::output::{Format, note};
 
@@ -184,7 +185,7 @@ impl Switch<'_> {
 
     fn preview(&self, plan: &FencePlan, is_promoted: bool, format: Format) -> String {
         let (from, to) = (&self.args.from, &self.args.to);
-        let count = counted(plan.topics.len() as u64, "topic");
+        let count = counted(plan.topics.len(), "topic");
         for diverged in &plan.diverged {
             let (topic, text) = (&diverged.topic, divergence(diverged));
             note(format_args!(

@@ -5,6 +5,7 @@ use std::io::{self, Seek, SeekFrom};
 use std::os::fd::AsFd;
 
 use anyhow::{Result, ensure};
+use sq_util::words::counted;
 
 use super::input::Input;
 use super::{ProduceArgs, Record, json, murmur2};
@@ -84,8 +85,9 @@ impl<'a> Placement<'a> {
             let source = record.partition_count.unwrap_or(count.cast_unsigned());
             ensure!(
                 source == count.cast_unsigned(),
-                "the source has {source} partitions and {topic} has {count}, so producers would put the key elsewhere; \
-                 pass --repartition to place the records by key, or copy into a topic with {source} partitions"
+                "the source has {partitions} and {topic} has {count}, so producers would put the key elsewhere; \
+                 pass --repartition to place the records by key, or copy into a topic with {partitions}",
+                partitions = counted(source, "partition")
             );
             ensure!(partition < count, self.missing(partition, "COUNT"));
         }

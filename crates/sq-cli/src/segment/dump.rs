@@ -9,6 +9,7 @@ use sq_protocol::batch::{BatchHeader, Marker};
 use sq_sim::FileSystem;
 use sq_storage::frame::{Frame, FrameHeader};
 use sq_storage::wal::segment::SegmentHeader;
+use sq_util::words::counted;
 
 use super::SegmentError;
 use super::batch_state::{CheckedBatch, LogKind};
@@ -131,9 +132,12 @@ fn write_part(
             has_data,
         } => {
             let text = if *has_data {
-                format!("end: {error}; {length} bytes hold no further frame")
+                format!(
+                    "end: {error}; no further frame in {}",
+                    counted(length, "byte")
+                )
             } else {
-                format!("end, and {length} bytes behind it")
+                format!("end, and {} behind it", counted(length, "byte"))
             };
             write_line(&[position], &text, format, out)
         }

@@ -4,6 +4,7 @@ use std::fmt::{self, Display, Formatter};
 
 use sq_protocol::admin::lag::{Basis, Departures, GroupLag, Obstacle, PartitionLag};
 use sq_util::quote::{quote, shell_word};
+use sq_util::words::counted;
 
 use super::cause::{Cause, Diagnosis, Row, age_ms, catch_up_ms, keeps_leaving, share, sums};
 
@@ -20,13 +21,6 @@ fn time(ms: u64) -> String {
     }
 }
 
-fn count(number: impl TryInto<u64>, noun: &str) -> String {
-    match number.try_into().unwrap_or(u64::MAX) {
-        1 => format!("1 {noun}"),
-        number => format!("{number} {noun}s"),
-    }
-}
-
 /// Two rates in the unit that shows the lower one well.
 fn rates(read_per_hour: u64, appended_per_hour: u64) -> String {
     let (divisor, unit) = match read_per_hour {
@@ -37,7 +31,7 @@ fn rates(read_per_hour: u64, appended_per_hour: u64) -> String {
     let (read, appended) = (read_per_hour / divisor, appended_per_hour / divisor);
     format!(
         "{} per {unit} while {appended} arrive",
-        count(read, "record")
+        counted(read, "record")
     )
 }
 
@@ -74,7 +68,7 @@ fn leaving(all: &Departures) -> String {
     format!(
         "Client {} has {verb} {} in {}, and each time its partitions wait for a rebalance. Check in its log {advice}.",
         client(&all.client, &all.host),
-        count(all.count, "time"),
+        counted(all.count, "time"),
         time(all.first_age_ms),
     )
 }
@@ -83,7 +77,10 @@ fn leaving(all: &Departures) -> String {
 pub fn explain_missed(group: &GroupLag) -> Option<String> {
     let all = group.rows().filter_map(|(_, row)| row.missed);
     let totals = group.totals();
-    let (records, ago) = (count(totals.missed, "record"), time(totals.missed_age_ms?));
+    let (records, ago) = (
+        counted(totals.missed, "record"),
+        time(totals.missed_age_ms?),
+    );
     let text = format!(
         "The group has missed {records}, most recently {ago} ago, because retention or a trim overtook it."
     );
@@ -135,7 +132,7 @@ impl Diagnosis<'_> {
             return Ok(());
         };
         let records = self.group.totals().lag;
-        let records = records.map_or_default(|lag| format!("{} and ", count(lag, "record")));
+        let records = records.map_or_default(|lag| format!("{} and ", counted(lag, "record")));
         write!(f, "The group is {records}{} behind", time(age_ms(oldest)))?;
         if let Some(ms) = oldest
             .timestamp_age_ms
@@ -177,7 +174,7 @@ impl Diagnosis<'_> {
                     .filter(|(_, row)| row.obstacle == Some(Obstacle::Unavailable));
                 let others = Some(rows.count() - 1).filter(|others| *others > 0);
                 let others = others.map_or_default(|others| {
-                    format!(", nor for {}", count(others, "other partition"))
+                    format!(", nor for {}", counted(others, "other partition"))
                 });
                 format!(
                     "No leader answers for {topic}/{partition}{others}. Start the brokers that `sq cluster status` shows as down."
@@ -259,7 +256,7 @@ impl Diagnosis<'_> {
             format!(
                 "It reads {pace}, and leaves {} of its {members} members idle, because {topic} has only {}. Add partitions with {grow}, which moves keys to other partitions.",
                 self.group.idle_members,
-                count(partitions, "partition"),
+                counted(partitions, "partition"),
             )
         } else if members < partitions {
             format!(

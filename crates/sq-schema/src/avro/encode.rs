@@ -1,5 +1,6 @@
 //! Encodes JSON as an Avro record.
 
+use sq_util::words::counted;
 use uuid::Uuid;
 
 use super::logical::{Binary, Time};
@@ -126,7 +127,8 @@ impl Encoder<'_> {
         match size {
             Some(size) => ensure!(
                 bytes.len() == size,
-                "expected {size} bytes, found {}",
+                "expected {}, found {}",
+                counted(size, "byte"),
                 bytes.len()
             ),
             None => put_count(bytes.len(), &mut self.out),

@@ -8,6 +8,7 @@ use sq_config::{
 };
 use sq_meta::Protection;
 use sq_util::quote::shell_word as quote;
+use sq_util::words::command_name;
 
 use super::buckets::absolute;
 use crate::cli::owner::Target;
@@ -120,7 +121,8 @@ impl<'a> NextSteps<'a> {
     fn serve(&self, more: &str) -> String {
         let data_dir = quote_path(&self.loader.settings.data_dir);
         format!(
-            "sq serve --data-dir {data_dir} {}{more}",
+            "{} serve --data-dir {data_dir} {}{more}",
+            command_name(),
             self.shared.join(" ")
         )
     }
@@ -191,7 +193,8 @@ impl<'a> NextSteps<'a> {
         }
         lines.push("Then make the first backup of the new cluster:".into());
         lines.push(format!(
-            "  sq backup --bootstrap {}{login}",
+            "  {} backup --bootstrap {}{login}",
+            command_name(),
             quote(&address)
         ));
         if !login.is_empty() {
