@@ -1,4 +1,4 @@
-"""Checks that sq/docs/protocol.md matches differences.toml and sq-protocol's table of APIs.
+"""Checks that sq/docs/contributing/protocol.md matches differences.toml and sq-protocol's table of APIs.
 
 This reads the table as text, so that it needs no build. differential.py checks the versions against a running broker.
 """
@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parent.parent
-PAGE = "sq/docs/protocol.md"
+PAGE = "sq/docs/contributing/protocol.md"
 DIFFERENCES = "crates/sq-broker/tests/clients/differences.toml"
 API_TABLE = "crates/sq-protocol/src/table.rs"
 COMMAND = "python3 .ci/protocol_reference.py --write"
@@ -35,7 +35,7 @@ TEMPLATE = """\
 
 <!-- Do not edit. `{command}` generates this page from differences.toml. -->
 
-This page is for authors of clients and tools. [Compatibility](compatibility.md) has what most applications need.
+This page is for authors of clients and tools. [Compatibility](../compatibility.md) has what most applications need.
 
 ## APIs
 

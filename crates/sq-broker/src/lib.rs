@@ -1,6 +1,6 @@
 //! The sq broker: its server, handlers and background work, and the commands that run it.
 //!
-//! The code map in `sq/docs/architecture.md` describes each module.
+//! The code map in `sq/docs/contributing/architecture.md` describes each module.
 
 // The futures of the cluster tests nest deeper than the default allows.
 #![cfg_attr(test, recursion_limit = "256")]

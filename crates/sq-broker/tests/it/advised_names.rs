@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use regex_lite::Regex;
 use sq_config::{Loader, dynamic, topic_input};
 
-use crate::cli_reference::Help;
+use crate::help::Help;
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 /// The beginnings of names that look like sq's, but belong to Kafka's clients or to Helm.

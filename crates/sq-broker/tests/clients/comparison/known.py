@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from suite.checks import CheckFailed
 from suite.clients import HERE, ROOT
 
-PAGE = ROOT / "sq/docs/protocol.md"
+PAGE = ROOT / "sq/docs/contributing/protocol.md"
 
 
 @dataclass(frozen=True)

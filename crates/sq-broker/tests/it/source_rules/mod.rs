@@ -37,7 +37,8 @@ fn read_into(workspace: &mut Workspace, crates: &Path, dir: &Path) {
 fn the_workspace_follows_the_rules() {
     let crates = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let mut workspace = Workspace {
-        architecture: fs::read_to_string(crates.join("../sq/docs/architecture.md")).unwrap(),
+        architecture: fs::read_to_string(crates.join("../sq/docs/contributing/architecture.md"))
+            .unwrap(),
         ..Workspace::default()
     };
     read_into(&mut workspace, crates, crates);

@@ -20,7 +20,7 @@ const FOREIGN_MESSAGES: [&str; 2] = ["sq-sim/src/resolver.rs", "sq-remote/src/st
 pub(super) struct Workspace {
     /// The Rust files and manifests, by their path below `crates/`.
     pub(super) files: BTreeMap<String, String>,
-    /// `sq/docs/architecture.md`, whose code map lists the crates from the lowest up.
+    /// `sq/docs/contributing/architecture.md`, whose code map lists the crates from the lowest up.
     pub(super) architecture: String,
 }
 
