@@ -20,7 +20,14 @@ impl CompletionsArgs {
     pub fn run(self, mut command: Command) -> ExitCode {
         // The generator panics on a write error, such as a closed pipe.
         let mut script = Vec::new();
-        clap_complete::generate(self.shell, &mut command, command_name(), &mut script);
-        super::finish::<String>(&script, Ok(()))
+        // Its script for Bash matches no subcommand if the program's name has a hyphen.
+        let name = match self.shell {
+            Shell::Bash => command_name().replace('-', "_"),
+            _ => command_name().to_owned(),
+        };
+        clap_complete::generate(self.shell, &mut command, &name, &mut script);
+        let (generated, real) = (format!(" {name}\n"), format!(" {}\n", command_name()));
+        let script = String::from_utf8_lossy(&script).replace(&generated, &real);
+        super::finish::<String>(script.as_bytes(), Ok(()))
     }
 }
