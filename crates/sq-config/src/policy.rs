@@ -87,6 +87,8 @@ pub struct TopicFacts {
     undo_window_ms: u64,
     is_compacted: bool,
     deletes_uploads: bool,
+    /// Whether its own `min.insync.replicas` lets no replica be down.
+    needs_all_replicas: bool,
 }
 
 impl TopicFacts {
@@ -108,6 +110,7 @@ impl TopicFacts {
             is_compacted,
             deletes_uploads: overrides.option("remote.storage.enable") == Some("false")
                 && overrides.option("remote.log.delete.on.disable") == Some("true"),
+            needs_all_replicas: overrides.limit(super::MIN_INSYNC_REPLICAS) >= Some(factor as u64),
         }
     }
 
@@ -129,6 +132,10 @@ pub enum Violation {
         what: &'static str,
         value: u64,
     },
+    #[error(
+        "policy.minimum_topic_replications keeps topics writable while a broker is down, so min.insync.replicas must be below the replication factor"
+    )]
+    NeedsAllReplicas,
     #[error(
         "policy.max_partitions_per_user is {limit}, but the topics of {} come to {partitions} partitions with this one",
         quote(owner).escape_debug()
@@ -158,6 +165,7 @@ impl Violation {
     pub fn rule(&self) -> &'static str {
         match self {
             Self::Bound { rule, .. } => rule,
+            Self::NeedsAllReplicas => "policy.minimum_topic_replications",
             Self::UserPartitions { .. } => "policy.max_partitions_per_user",
             Self::Protected(_) => "policy.nodelete_topics",
             Self::DeletionDisabled => "policy.delete_topic_enable",
@@ -237,7 +245,12 @@ impl TopicPolicy {
                     value,
                 })
             });
-        broken.collect()
+        // Like too few replicas, it would make every broker unsafe to stop.
+        let is_fragile = self.min_factor > 1
+            && topic.needs_all_replicas
+            && !before.is_some_and(|before| before.needs_all_replicas);
+        let fragile = is_fragile.then_some(Violation::NeedsAllReplicas);
+        broken.chain(fragile).collect()
     }
 
     /// Checks a new topic, or the change of an existing one from `before`.
@@ -364,6 +377,11 @@ mod tests {
             ((1, 4, 9, "retention.ms=100"), ""),
             ((8, 3, 5, "cleanup.policy=compact retention.ms=-1"), ""),
             ((8, 2, 5, ""), "minimum_topic_replications"),
+            ((8, 3, 5, "min.insync.replicas=2"), ""),
+            (
+                (8, 3, 5, "min.insync.replicas=3"),
+                "minimum_topic_replications",
+            ),
             ((9, 3, 5, ""), "max_partitions_per_topic"),
             ((8, 3, 5, "retention.ms=99"), "min_retention_ms"),
             ((8, 3, 5, "retention.ms=604800001"), "max_retention_ms"),
