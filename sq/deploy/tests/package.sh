@@ -18,9 +18,10 @@ block() {
     END { exit !found }' "/test/$1.md"
 }
 
+# recipe HEADING [PAGE] [NUMBER]
 recipe() {
   local script
-  script=$(block deployment "$1" 1)
+  script=$(block "${2:-deployment}" "$1" "${3:-1}")
   bash -eo pipefail -c "$script"
 }
 
@@ -76,7 +77,7 @@ test_change_of_version() {
   local before package
   echo 'topic.retention.ms = -1' >>/etc/sq/sq.toml
   cp /etc/sq/sq.toml edited.toml
-  recipe Settings
+  recipe "5. Start the brokers" production 2
   has_records hello
   [[ -e /var/lib/sq/@member ]]
   for package in older.deb sq-broker_*.deb; do
@@ -122,17 +123,18 @@ test_reinstall_beside_sequoia() {
 
 # The manual's secured cluster, with one broker.
 test_secured() (
-  local script
   systemctl stop sq
   rm -r /var/lib/sq
   cd "$(mktemp -d)"
-  script=$(block security "Quick start" 1 && block security Clusters 1)
-  bash -eo pipefail -c "$script"
-  install -m 400 -o sq -t /etc/sq ca.pem admin.password cluster.secret broker-1.{pem,key}
-  block security Clusters 2 | sed -E 's/, "broker-[23][^"]*"//g' >/etc/sq/sq.toml
+  recipe "3. Create certificates and secrets" production
+  recipe "4. Write the settings" production
+  # The machine has 2 GiB.
+  sed -i -E 's/, "broker-[23][^"]*"//g; s/4GiB/1GiB/' broker-1/sq.toml
   echo '127.0.0.1 broker-1.example.net' >>/etc/hosts
-  recipe Settings
-  eval "$(block security Clusters 4 | grep ^export)"
+  recipe "5. Start the brokers" production
+  recipe "5. Start the brokers" production 2
+  export SQ_BOOTSTRAP=broker-1.example.net:9092
+  export SQ_CLIENT_TLS_CA=ca.pem SQ_CLIENT_SASL_USERNAME=admin SQ_CLIENT_SASL_PASSWORD_FILE=admin.password
   wait_until_serving
   openssl rand -hex 16 >app.password
   sq-broker user add app --password-file app.password

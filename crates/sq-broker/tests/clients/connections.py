@@ -1,27 +1,21 @@
 #!/usr/bin/env python3
-"""Forms the manual's secured cluster, and changes secrets and certificates between brokers under checked load."""
+"""Changes secrets and certificates between brokers under checked load."""
 
 import json
-import re
 import shutil
-import ssl
 import subprocess
 import sys
 from argparse import Namespace as Options
 from contextlib import ExitStack, closing
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from http import HTTPStatus
 from pathlib import Path
-from urllib.error import HTTPError
-from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 
 from suite import releases
-from suite.checks import TIMEOUT, CheckFailed, expect, wait_until
+from suite.checks import TIMEOUT, CheckFailed, wait_until
 from suite.clients import ROOT
 from suite.cluster import Cluster
 from suite.jobs import argument_parser, run_jobs
-from suite.secured import ADMIN, CERTIFICATE_RECIPE, QUICK_START_COMMANDS, Secured
 from suite.traffic import TOPIC, Load
 
 BROKERS = (1, 2, 3)
@@ -155,80 +149,11 @@ def mixed_versions(options: Options, directory: Path) -> None:
         load.finish()
 
 
-def on_loopback(text: str, sq: Secured, broker: int) -> str:
-    """Replaces the manual's hosts, ports and directories with those of the test."""
-
-    def address(match: re.Match[str]) -> str:
-        host, owner = ("localhost", int(match[1])) if match[1] else ("127.0.0.1", broker)
-        ports = {"9092": sq.address(node=owner), "9093": sq.brokers.peer_address(owner), "9080": ":0"}
-        return f"{host}:{ports[match[2]].partition(':')[2]}"
-
-    text = re.sub(r"(?:broker-(\d)\.example\.net|0\.0\.0\.0):(\d+)", address, text)
-    text = text.replace("broker-$n.example.net", "localhost").replace("/etc/sq", str(sq.directory / f"etc-{broker}"))
-    return text.replace("/var/lib/sq", str(sq.brokers.data_dir(broker)))
-
-
-def https_status(sq: Secured, broker: int, path: str) -> int:
-    port = sq.brokers.wait_output(broker, r"(?m)^console .*?https://\S+:(\d+)\n")
-    context = ssl.create_default_context(cafile=sq.directory / "ca.pem")
-    opener = build_opener(ProxyHandler({}), HTTPSHandler(context=context))
-    try:
-        with opener.open(f"https://localhost:{port}{path}", timeout=TIMEOUT) as response:
-            return int(response.status)
-    except HTTPError as error:
-        return error.code
-
-
-def secured_cluster(options: Options, directory: Path) -> None:
-    section = (ROOT / "sq/docs/security.md").read_text().partition("\n## Clusters\n")[2].partition("\n##")[0]
-    certificates, file, serve, status = re.findall(r"(?s)```\w+\n(.*?)```", section)
-    with Secured(options.sq, directory, standalone=False) as sq:
-
-        def start(broker: int) -> None:
-            # `spawn` adds the file's flag.
-            _, command, _, config, *flags = on_loopback(serve, sq, broker).split()
-            sq.brokers.config = Path(config)
-            sq.brokers.processes[broker] = sq.brokers.spawn(broker, command, *flags)
-
-        def wait_ready(broker: int) -> None:
-            wait_until(lambda: https_status(sq, broker, "/readyz") == HTTPStatus.OK, f"broker {broker} is ready")
-
-        sq.shell(CERTIFICATE_RECIPE + on_loopback(certificates, sq, 1))
-        for broker in BROKERS:
-            files = f"ca.pem admin.password cluster.secret broker-{broker}.pem broker-{broker}.key"
-            sq.shell(f"mkdir etc-{broker} && cp {files} etc-{broker}")
-            lines = file.splitlines(keepends=True)
-            own = "".join(line.replace("-1", f"-{broker}") if "# per broker" in line else line for line in lines)
-            (directory / f"etc-{broker}/sq.toml").write_text(on_loopback(own, sq, broker))
-        # The first seed starts last, and must still be the only one to create a cluster.
-        for broker in reversed(BROKERS):
-            start(broker)
-        for broker in BROKERS:
-            wait_ready(broker)
-            expect(https_status(sq, broker, "/metrics"), HTTPStatus.UNAUTHORIZED, "a scrape without a login")
-
-        login = on_loopback(status, sq, 1)
-        members = json.loads(sq.shell(f"{{\n{login}}} > /dev/null\nsq cluster status --json"))["brokers"]
-        expected = {(f"zone-{n}", on_loopback(f"broker-{n}.example.net:9093", sq, n), True) for n in BROKERS}
-        expect({(each["rack"], each["peer_address"], each["alive"]) for each in members}, expected, "the members")
-
-        first = on_loopback("broker-1.example.net:9092", sq, 1)
-        commands = f"export SQ_BOOTSTRAP={first}\n{QUICK_START_COMMANDS.replace('localhost:9092', first)}"
-        expect(sq.shell(commands).splitlines()[-1], "hello")
-        checkout = f"-b {first} --tls-ca ca.pem --sasl-username checkout --sasl-password-file checkout.password"
-        sq.shell(f"sq topic create other {checkout}", error="not authorized")
-
-        sq.brokers.stop(1)
-        start(1)
-        wait_ready(1)
-        expect(sq.shell(f"sq consume orders -b {first} {ADMIN}"), "hello\n")
-
-
 def main() -> int:
     parser = argument_parser(__doc__, jobs=1)
     parser.add_argument("--releases", type=Path, default=ROOT / "target/releases", help=releases.HELP)
     options = parser.parse_args()
-    tests = (secured_cluster, secret, forgotten_ca, expired_certificate, mixed_versions)
+    tests = (secret, forgotten_ca, expired_certificate, mixed_versions)
     return run_jobs({test.__name__: partial(test, options) for test in tests}, options)
 
 

@@ -26,6 +26,7 @@ from suite.clients import ROOT
 from suite.cluster import Cluster
 from suite.deployment import Deployment
 from suite.jobs import argument_parser, run_jobs
+from suite.manual import code_blocks
 from suite.racks import three_racks
 from suite.secured import ADMIN, Secured
 from suite.web import (
@@ -605,7 +606,8 @@ def test_login(sq: Path, directory: Path) -> None:
         url = consoles(directory / "sq.out")[0].url
         passwords = ("", "checkout:x", "checkout:pä:ss")
         anonymous, wrong, checkout = (Http(url, login, directory / "ca.pem") for login in passwords)
-        commands, job_settings = re.findall(r"(?s)```\w+\n(.*?)```", MANUAL.split("## Authentication")[1])[:2]
+        commands, scrape_config, *_ = code_blocks("production.md", "8. Monitor")
+        job_settings = scrape_config[scrape_config.index("    scheme:") :]
         allow = "sq acl add --allow-principal User:checkout --operation describe"
         secured.shell(f"""sq() {{ command sq "$@" {ADMIN}; }}
             echo pä:ss > checkout.password

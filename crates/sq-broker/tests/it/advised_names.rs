@@ -143,7 +143,7 @@ fn messages(source: &str) -> Vec<String> {
 }
 
 /// The Rust files of the product.
-fn sources(folder: &Path) -> Vec<PathBuf> {
+pub(crate) fn sources(folder: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for entry in fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();

@@ -1,12 +1,17 @@
-//! Checks the links of the manual, and that every alert has a runbook entry.
+//! Checks the links and the length of the manual, and that every alert has a runbook entry.
 #![expect(clippy::disallowed_methods, reason = "reads the manual")]
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use regex_lite::Regex;
+
+use crate::advised_names::sources;
+
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 const RUNBOOKS: &str = "sq/docs/runbooks.md";
+const MAX_WORDS: usize = 32_000;
 
 /// The Markdown files in a folder and below it.
 fn pages_in(folder: &Path) -> Vec<PathBuf> {
@@ -110,6 +115,54 @@ fn every_relative_link_resolves() {
         }
     }
     assert!(broken.is_empty(), "broken links: {broken:#?}");
+}
+
+/// The text of each page for users. Those for contributors are in a folder below.
+fn users_pages() -> Vec<String> {
+    let folder = Path::new(ROOT).join("sq/docs");
+    let mut pages = pages_in(&folder);
+    pages.retain(|page| page.parent() == Some(folder.as_path()));
+    assert!(!pages.is_empty());
+    let read = |page| fs::read_to_string(page).unwrap();
+    pages.into_iter().map(read).collect()
+}
+
+#[test]
+fn the_manual_is_short() {
+    let words = users_pages().join("\n").split_whitespace().count();
+    assert!(
+        words <= MAX_WORDS,
+        "the users' pages have {words} words; move rare cases to sq/docs/contributing/details.md"
+    );
+}
+
+#[test]
+fn the_manual_needs_no_design_diagram() {
+    let mut links = relative_links(&users_pages().join("\n"));
+    links.retain(|link| link.contains("diagrams/"));
+    assert!(links.is_empty(), "say it in place: {links:#?}");
+}
+
+#[test]
+fn messages_name_sections_that_exist() {
+    let root = Path::new(ROOT);
+    // A literal may continue on the next line before the path.
+    let pattern = r#"(?:\\"([^"\\]+)\\" in(?:\\n|\\|\s)+)?(sq/docs/[a-z/-]+\.md)"#;
+    let reference = Regex::new(pattern).unwrap();
+    let mut sections = 0;
+    for source in sources(&root.join("crates")) {
+        let text = fs::read_to_string(source).unwrap();
+        for found in reference.captures_iter(&text) {
+            let page = fs::read_to_string(root.join(&found[2])).unwrap_or_default();
+            assert!(!page.is_empty(), "{} is missing", &found[2]);
+            if let Some(heading) = found.get(1) {
+                let line = format!("# {}\n", heading.as_str());
+                assert!(page.contains(&line), "{}", &found[0]);
+                sections += 1;
+            }
+        }
+    }
+    assert!(sections > 0);
 }
 
 #[test]

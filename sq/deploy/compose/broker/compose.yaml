@@ -21,7 +21,7 @@ services:
       - 127.0.0.1:9080:9080
     volumes:
       - data:/var/lib/sq
-    # The broker sizes its pools from this. See sq/docs/sizing.md.
+    # The broker sizes its pools from this. See sq/docs/production.md.
     mem_limit: 1g
     restart: unless-stopped
     stop_grace_period: 2m

@@ -15,7 +15,7 @@ x-broker: &broker
   configs:
     - source: cluster-secret
       target: /etc/sq/cluster-secret
-  # Each broker sizes its pools from this. See sq/docs/sizing.md.
+  # Each broker sizes its pools from this. See sq/docs/production.md.
   mem_limit: 1g
   restart: unless-stopped
   stop_grace_period: 2m

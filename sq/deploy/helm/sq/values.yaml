@@ -124,7 +124,7 @@ journal:
   className: ""
 
 # A broker divides its memory limit among its pools, which also limits its partitions and connections. Under load it can
-# use all of it, so request as much in production. See sq/docs/sizing.md.
+# use all of it, so request as much in production. See sq/docs/production.md.
 resources:
   requests:
     cpu: 250m

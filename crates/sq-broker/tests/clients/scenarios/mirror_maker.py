@@ -1,4 +1,4 @@
-"""Moves from a real Kafka to sq with MirrorMaker 2, by the settings and steps in the manual's mirrormaker.md.
+"""Moves from a real Kafka to sq with MirrorMaker 2, by the settings and steps in the manual's migrating.md.
 
 1. Kafka holds records that are older than sq's default retention. Only its broker setting keeps them.
 2. MirrorMaker 2 copies them and what follows, while a broker of sq crashes.
@@ -21,7 +21,7 @@ from .moving import KAFKA_SETTINGS, PARTITIONS, ROUND, TOPICS, Applications, Par
 from .stage import Program, Stage, check_equal
 
 VERSION = "4.1.1"
-MANUAL = ROOT / "sq" / "docs" / "mirrormaker.md"
+MANUAL = ROOT / "sq" / "docs" / "migrating.md"
 
 
 def class_path() -> str:

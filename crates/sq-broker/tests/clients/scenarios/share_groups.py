@@ -212,7 +212,7 @@ def run_tools(stage: Stage) -> None:
 
 def run_manual(stage: Stage) -> None:
     """Runs the two workers of the manual's page, each on its own."""
-    page = (ROOT / "sq/docs/share-groups.md").read_text().replace("127.0.0.1:9092", stage.bootstrap)
+    page = (ROOT / "sq/docs/applications.md").read_text().replace("127.0.0.1:9092", stage.bootstrap)
     for language, name in (("java", "Worker.java"), ("python", "worker.py")):
         (source,) = re.findall(rf"```{language}\n(.*?)```", page, re.DOTALL)
         (stage.directory / name).write_text(source)
