@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::builder::{PathBufValueParser, TypedValueParser as _};
+use clap::builder::{PathBufValueParser, Resettable, StyledStr, TypedValueParser as _};
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use sq_broker::cli::{
     ConfigArgs, DevArgs, LogFormat, LogLines, RecoverQuorumArgs, RestoreArgs, ServeArgs,
@@ -17,6 +17,7 @@ use sq_cli::{
     ProduceArgs, RollCommand, SegmentCommand, TopicCommand, TransactionCommand, UserArgs,
 };
 use sq_util::user_path;
+use sq_util::words::with_command_name;
 
 #[cfg(all(feature = "jemalloc", target_os = "linux"))]
 mod allocator {
@@ -102,6 +103,8 @@ enum Command {
     Segment(WithFormat<SegmentCommand>),
     /// Print a shell completion script.
     Completions(CompletionsArgs),
+    /// Write a man page for each command.
+    ManPages(sq_cli::ManPagesArgs),
 }
 
 // Adds `--json` to every subcommand.
@@ -121,7 +124,29 @@ fn command_line() -> clap::Command {
         .about("Rebuild the metadata quorum from a stopped survivor, after most voters were lost");
     let command = Cli::command().long_version(&*sq_broker::cli::long_version().leak());
     let command = command.mut_subcommand("cluster", |cluster| cluster.subcommand(recover));
-    shorten_partition(expand_paths(command))
+    rename_in_help(shorten_partition(expand_paths(command)))
+}
+
+/// Makes the commands that the help quotes work under the package's name.
+fn rename_in_help(command: clap::Command) -> clap::Command {
+    fn renamed(text: Option<&StyledStr>) -> Resettable<StyledStr> {
+        let rename = |text: String| {
+            String::from_utf8_lossy(&with_command_name(text.as_bytes()))
+                .into_owned()
+                .into()
+        };
+        text.map(ToString::to_string).map(rename).into()
+    }
+    let rename = |arg: clap::Arg| {
+        let (short, long) = (renamed(arg.get_help()), renamed(arg.get_long_help()));
+        arg.help(short).long_help(long)
+    };
+    let (short, long) = (
+        renamed(command.get_about()),
+        renamed(command.get_long_about()),
+    );
+    let command = command.about(short).long_about(long);
+    command.mut_args(rename).mut_subcommands(rename_in_help)
 }
 
 /// Lets `-p` stand for `--partition` in every command.
@@ -198,6 +223,7 @@ async fn run(command: Command, log: &Arc<LogLines>) -> ExitCode {
         Command::Dev(args) => return args.run(log).await,
         Command::RecoverQuorum(args) => return args.run().await,
         Command::Completions(args) => return args.run(command_line()),
+        Command::ManPages(args) => return args.run(command_line()),
         Command::Profile(args) => return args.run(),
         Command::Restore(args) => return args.run().await,
         Command::Segment(args) => ClientCommand::Segment(args.command, args.format),

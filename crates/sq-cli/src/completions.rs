@@ -8,7 +8,7 @@ use sq_util::words::command_name;
 
 /// Arguments of `sq completions`.
 #[derive(Clone, Debug, Args)]
-#[command(after_help = "Example: source <(sq completions bash)")]
+#[command(after_help = format!("Example: source <({} completions bash)", command_name()))]
 pub struct CompletionsArgs {
     /// The shell.
     #[arg(ignore_case = true)]

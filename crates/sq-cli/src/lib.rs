@@ -27,6 +27,7 @@ pub mod flags;
 mod fuzz;
 mod group;
 mod holds;
+mod man_pages;
 mod mirror;
 pub mod output;
 mod produce;
@@ -64,6 +65,7 @@ pub use context::Context;
 #[cfg(fuzzing)]
 pub use fuzz::fuzz_client_properties;
 pub use group::GroupCommand;
+pub use man_pages::ManPagesArgs;
 pub use mirror::MirrorArgs;
 pub use output::FormatFlag;
 pub use produce::ProduceArgs;

@@ -186,4 +186,9 @@ fn the_packaged_command_calls_itself_by_its_own_name() {
                     $(complete -p sq-broker | grep -o _sq[^\\ ]*) sq-broker cr topic; echo $COMPREPLY";
     let completed = shell(&dir, &format!("bash -c '{complete}'")).run_to_exit();
     assert_eq!(String::from_utf8(completed.stdout).unwrap(), "create\n");
+
+    assert!(run("man-pages man1").status.success());
+    let page = |name| fs::read_to_string(dir.path().join("man1").join(name)).unwrap();
+    assert!(page("sq-broker-topic-create.1").contains(r"replication\-factor"));
+    assert!(page("sq-broker.1").contains(r"`sq\-broker serve`"));
 }
