@@ -4,7 +4,7 @@
 
 /// The commands that take connection flags. `consume`, `produce` and `restore` may be meant for
 /// another cluster or for none, so their messages add the flags themselves.
-const CLIENT_COMMANDS: [&str; 18] = [
+const CLIENT_COMMANDS: [&str; 19] = [
     "sq acl",
     "sq backup",
     "sq cluster balance",
@@ -23,6 +23,7 @@ const CLIENT_COMMANDS: [&str; 18] = [
     "sq topic",
     "sq transaction",
     "sq undo",
+    "sq upgrade",
 ];
 
 /// Adds the flags to each command in backticks.
@@ -85,6 +86,7 @@ fn only_suggested_client_commands_get_the_flags_and_only_once() {
     const FLAGS: &str = " --tls-ca ca.pem";
     for template in [
         "see `sq cluster status@`, then `sq topic unpin@ -- -t`",
+        "run `sq upgrade finalize --yes@`",
         "a stray ` before `sq mirror list@`",
         "`sq cluster recover-quorum` or `sq config check` or `ulimit -n`",
         "until `sq mirror promote m` has finished, or run `sq mirror promote m --force@`",

@@ -201,7 +201,8 @@ fn damage(survey: &Survey, broker: BrokerId) -> Option<StopRisk> {
         let (segments, holders) = (counted(segments, "segment"), name_brokers(&holders));
         let message = format!(
             "it may have {copy} of {segments}, because replicas on {holders} are \
-             missing, damaged or not checked yet; wait for repair, or see the log there"
+             missing, damaged or not checked yet; wait for repair, or see the log there and \
+             \"Damaged records\" in sq/docs/recovery.md"
         );
         risk("damaged", message)
     })

@@ -26,7 +26,7 @@ use tempfile::TempDir;
 use crate::admin::reassignment;
 use crate::commands;
 use crate::process::{Process, delete_records, serve};
-use crate::support::child::RunToExit;
+use crate::support::child::{RunToExit, wait_for_output};
 use crate::support::stateful::{Producer, keyed, words};
 use crate::support::{Batch, Client, FETCH, LIST_OFFSETS, block_on, expect_done, fetch, name};
 
@@ -398,6 +398,13 @@ fn lost_and_damaged_replicas_are_copied_from_peers() {
         })
         .await;
 
+        let check = commands::spawn(
+            cluster.brokers[&1].address,
+            "cluster safe-to-stop 3 --wait 1m",
+        );
+        let said = String::from_utf8(wait_for_output(check).stderr).unwrap();
+        assert!(said.contains("is already down"), "{said}");
+
         // Broker 4 has not read its copy yet, so no cache hides the damage.
         let file = cluster
             .segments()
@@ -411,14 +418,20 @@ fn lost_and_damaged_replicas_are_copied_from_peers() {
             .unwrap();
         bytes[value] = 0;
         fs::write(&file, bytes).unwrap();
-        let is_intact = || {
+        let verify = || {
             let mut verify = Command::new(env!("CARGO_BIN_EXE_sq"));
             verify
                 .args(["segment", "verify"])
-                .arg(file.parent().unwrap());
-            verify.run_to_exit().status.success() && file.exists()
+                .arg(file.parent().unwrap())
+                .run_to_exit()
         };
+        let is_intact = || verify().status.success() && file.exists();
         assert!(!is_intact());
+        let found = String::from_utf8(verify().stdout).unwrap();
+        assert!(
+            found.contains("this replica lacks") && !found.contains("lost"),
+            "{found}"
+        );
         // A leader reads its own copy first. With broker 3 down, that copy cannot move elsewhere.
         let mut client = cluster.client(1).await;
         let pinned = client

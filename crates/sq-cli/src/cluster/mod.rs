@@ -261,7 +261,8 @@ fn stalled_drain_advice(id: u32, alive: Option<bool>) -> String {
     }
     format!(
         "{check}. If broker {id} has the only replica of a segment, start it, or give those records \
-         up with `sq cluster decommission {id} --force`"
+         up with `sq cluster decommission {id} --force`. That includes the deleted topics that \
+         `sq topic undo` lists"
     )
 }
 

@@ -16,6 +16,7 @@ use sq_config::HostPort;
 use sq_protocol::admin::cluster::{BrokerStatus, ClusterStatus, admin};
 use sq_protocol::admin::failure::Kind;
 use sq_sim::{Clock, SystemClock};
+use sq_util::words::counted;
 
 use super::{Options, POLL_INTERVAL};
 use crate::flags::duration_ms;
@@ -136,8 +137,12 @@ impl Plan {
             ))
         } else if (leaders, segments) != (0, 0) {
             let down = if is_alive(broker) { "" } else { " is down and" };
+            let (leaders, segments) = (
+                counted(leaders, "leader"),
+                counted(segments, "segment replica"),
+            );
             Some(format!(
-                "broker {id}{down} has {leaders} leaders and {segments} segment replicas left"
+                "broker {id}{down} has {leaders} and {segments} left"
             ))
         } else {
             (self.decommission && is_alive(broker)).then(|| format!("broker {id} is still running"))

@@ -12,6 +12,7 @@ use super::{Options, POLL_INTERVAL};
 use crate::admin::call_admin;
 use crate::cluster_client::{ClusterClient, Route};
 use crate::flags::duration_ms;
+use crate::output;
 
 const NOT_YET: u8 = 3;
 const NEVER: u8 = 4;
@@ -45,6 +46,9 @@ impl SafeToStopArgs {
             let code = exit_code(&check, self.ignore_permanent);
             if code != NOT_YET || SystemClock.now() - started >= wait {
                 self.options.print(&check, &check.to_string())?;
+                if check.safe {
+                    note_if_down(&mut client, check.broker).await;
+                }
                 return Ok(code.into());
             }
             if shown.as_ref() != Some(&check) {
@@ -69,6 +73,22 @@ impl SafeToStopArgs {
         }
         let status = call_admin(client, Route::Any, &admin::Status {}).await?;
         Ok(status.reported_by)
+    }
+}
+
+/// Such a broker is safe to stop, but the operator may have meant the machine with that number.
+async fn note_if_down(client: &mut ClusterClient, id: u32) {
+    let status = call_admin(client, Route::Any, &admin::Status {}).await;
+    let mut brokers = status.iter().flat_map(|status| &status.brokers);
+    if let Some(broker) = brokers.find(|broker| broker.id == id && broker.alive == Some(false)) {
+        let address = broker
+            .address
+            .as_deref()
+            .unwrap_or("no address")
+            .escape_debug();
+        output::note(format_args!(
+            "broker {id} ({address}) is already down, so this says nothing about a running broker"
+        ));
     }
 }
 

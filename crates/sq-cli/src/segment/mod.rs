@@ -67,7 +67,7 @@ pub enum SegmentError {
         path: PathBuf,
     },
     /// Damage was found, and has been reported.
-    #[error("{count} problems")]
+    #[error("{}", sq_util::words::counted(count, "problem"))]
     Damage {
         /// The number of problems.
         count: usize,

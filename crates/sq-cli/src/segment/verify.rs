@@ -536,8 +536,12 @@ impl Segment {
         for Gap { from, to, reason } in self.missing(bound, acknowledged) {
             let to = to.min(acknowledged);
             if from < to {
-                let lost = format!("offsets {from}..{to} were acknowledged and are lost, {reason}");
-                self.problems.push(lost);
+                self.problems.push(match self.kind {
+                    LogKind::Replica => format!(
+                        "this replica lacks offsets {from}..{to}, counted from the segment's start, {reason}"
+                    ),
+                    _ => format!("offsets {from}..{to} were acknowledged and are lost, {reason}"),
+                });
             } else {
                 let tail = format!("offset {from}, never acknowledged, {reason}");
                 self.tails.push(tail);

@@ -36,8 +36,9 @@ pub(super) async fn set_state(
     if let Err(error @ ProposeError::Rejected(Rejection::MemberNotEmpty { .. })) = &outcome
         && !this.meta.applied().undo().topics.is_empty()
     {
-        let message =
-            format!("{error}. Deleted topics count too, until `sq topic purge` erases them");
+        let message = format!(
+            "{error}. Deleted topics count too, until `sq topic purge TOPIC --yes` erases them"
+        );
         bail!(Failure::other(message).suggest("list them with", "sq topic undo"));
     }
     outcome?;

@@ -23,7 +23,7 @@ fn a_swap_waits_for_the_upgrade_to_be_finalized() {
     let process = Process::run(&mut serve(&dir.path().join("data")));
     let sq = |line| commands::sq(process.address, line, "");
     let refusal = sq("topic undo reused --swap --yes").unwrap_err();
-    assert!(refusal.contains("`sq upgrade finalize --yes`") && refusal.contains("--as NAME"));
+    assert!(refusal.contains("`sq upgrade finalize --yes -") && refusal.contains("--as NAME"));
     sq("upgrade finalize --yes").unwrap();
     sq("topic undo reused --swap --yes").unwrap();
     assert_eq!(sq("consume reused --group g -n 1").unwrap(), "f\n");
