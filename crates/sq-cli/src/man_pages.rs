@@ -16,6 +16,7 @@ pub struct ManPagesArgs {
 
 impl ManPagesArgs {
     /// Writes a page for `command` and for each of its subcommands.
+    #[expect(clippy::disallowed_methods, reason = "clap_mangen writes real files")]
     pub fn run(self, command: Command) -> ExitCode {
         let directory = &self.directory;
         let written = fs::create_dir_all(directory)
