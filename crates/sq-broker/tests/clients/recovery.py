@@ -347,6 +347,29 @@ def lost_broker(site: Site) -> None:
     check_records(site, {each: log[1:] if each in lost else log for each, log in logs.items()})
 
 
+def damage_beside_bucket(site: Site) -> None:
+    site.stop_all()
+    site.variables["SQ_REMOTE_URL"] = str(site.directory / "bucket")
+    site.start(*site.ids)
+    site.wait_healthy()
+    lines = "seq -f %01000g 3000"
+    site.shell(f"sq topic create old --config segment.bytes=1MiB; {lines} | sq produce old; sq backup")
+    site.stop_all()
+    record = b"%01000d" % 42
+    for broker in site.ids:
+        (file,) = (file for file in site.data_dir(broker).rglob("*.wal") if record in file.read_bytes())
+        file.write_bytes(file.read_bytes().replace(record, b"x" * len(record)))
+    site.start(*site.ids)
+    site.wait_healthy()
+    read = f"sq consume old | cmp - <({lines})"
+    site.shell(read)
+    wait_until(lambda: "Damaged records" in site.shell("sq cluster safe-to-stop || true"), "the check names the remedy")
+
+    site.shell("sq topic alter old --config local.retention.ms=1")
+    wait_until(lambda: "tiered" in site.shell("sq topic segments old"), "the segment is tiered")
+    site.shell(f"sq topic alter old --config local.retention.ms=-2; sq cluster safe-to-stop --wait 1m; {read}")
+
+
 def outdated_metadata(site: Site) -> None:
     site.stop(1)
     site.shell("cp -a /var/lib/sq/@raft older")
@@ -420,6 +443,7 @@ def main() -> int:
         "lost segments": (lost_segments, (1, False)),
         "purge": (purge, (3, False)),
         "lost broker": (lost_broker, (3, False)),
+        "damage beside a bucket": (damage_beside_bucket, (3, False)),
         "outdated metadata": (outdated_metadata, (1, False)),
         "snapshots": (snapshots, (3, False)),
     }
