@@ -190,6 +190,8 @@ def change_secret(kube: Kubernetes) -> None:
 def lifecycle(options: Options, directory: Path) -> None:
     # Kubernetes stores this size as 1536Mi.
     installed = {"storage": {"size": "1.5Gi", "className": "fast"}, "tls": {"secretName": "tls"}}
+    # The released chart has another default, whose change would restart the pods.
+    installed["spread"] = {"nodes": "required"}
     changed = installed | {"external": {"type": "NodePort", "host": "nodes.test"}}
     grown = changed | {"storage": {"size": "100Gi", "className": "fast"}}
     with Kubernetes(options, directory) as kube:
