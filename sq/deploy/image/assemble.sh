@@ -22,7 +22,12 @@ else
   libraries=$(ldd "$sq" "$busybox")
 fi
 for library in $(echo "$libraries" | sed -n 's|^.*[[:space:]]\(/[^ ]*\) (0x.*|\1|p' | sort -u); do
-  install -D -m 755 "$system$library" "$root$library"
+  # The image has no ld.so.cache, so its loader searches only the default directories.
+  case $library in
+    /lib* | /usr/lib*) place=$library ;;
+    *) place=/usr/lib/${library##*/} ;;
+  esac
+  install -D -m 755 "$system$library" "$root$place"
 done
 
 install -D -m 644 "$system/etc/ssl/certs/ca-certificates.crt" "$root/etc/ssl/certs/ca-certificates.crt"
