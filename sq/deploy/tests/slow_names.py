@@ -103,7 +103,7 @@ def schema_registry(options: Options, directory: Path) -> None:
     with MockRegistry() as registry, closing(Cluster(options.sq, directory, standalone=True)) as broker:
         broker.form(1)
         number = registry.register("orders-value", '"int"')
-        sq(options, "produce", "orders", "-b", broker.address(1), stdin=f"\0\0\0\0{number:c}{2 * 42:c}\n")
+        sq(options, "produce", "orders", "--raw", "-b", broker.address(1), stdin=f"\0\0\0\0{number:c}{2 * 42:c}\n")
         expect_in(broker.run("consume", "orders", "--decode", f"--schema-registry={named(registry.url)}"), "42")
 
 

@@ -241,7 +241,8 @@ def check_released_leader(binaries: Path, sq: Path, directory: Path) -> None:
         expect(page.get_by_role("status")).to_contain_text("broker 1: an older release")
         follow(page, "Groups")
         expect(page.locator("tbody td")).to_contain_text(["billing", "Empty", "1"])
-        expect(page.get_by_role("status")).to_be_hidden()
+        # An older broker cannot report the lag of the groups that it coordinates.
+        expect(page.get_by_role("status")).to_contain_text("broker 1: an older release")
 
 
 def is_online(http: Http) -> bool:

@@ -145,8 +145,7 @@ def run(stage: Stage) -> None:
     mirror_maker.kill()
     for topic in TOPICS:
         missing = different_settings(stage, admin, topic)
-        stage.topic("alter", topic, {key: missing[key] for key in missing if key.startswith("message.timestamp.")})
+        if timestamps := {key: missing[key] for key in missing if key.startswith("message.timestamp.")}:
+            stage.topic("alter", topic, timestamps)
     wait_retention_check(stage)
-
-    # Step 6.
     check_moved(old, Applications(stage, stage.client_settings, old.count), behind)
