@@ -201,7 +201,13 @@ def check_monitoring(project: Project, clients: Clients) -> None:
     [errors] = wait_for(rejections, "Prometheus has the rejected batch")
     project.stop("sq-2" if errors["metric"]["instance"] == "sq-3:9080" else "sq-3")
     wait_for(partial(tiles_show, {"Brokers down": 1, "Controller": 1}), "the dashboard shows the stopped broker")
-    dashboard.check_queries(PROMETHEUS, {f"sq-{number}:9080" for number in (1, 2, 3)})
+    # A client library has a series only while it is connected.
+    follow = [str(clients.binary), "consume", "orders", "--follow", "-b", clients.host_address, PATIENCE]
+    with subprocess.Popen(follow, stdout=subprocess.DEVNULL) as consumer:
+        try:
+            dashboard.check_queries(PROMETHEUS, {f"sq-{number}:9080" for number in (1, 2, 3)})
+        finally:
+            consumer.kill()
 
 
 def test_cluster(network: Network, image: Image) -> None:
