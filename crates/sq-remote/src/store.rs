@@ -28,6 +28,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::bucket::{Bucket, Error, Filter, Listing, Upload};
+pub use directory::DataDisk;
 use directory::Directory;
 use error::StoreError;
 use transfer::{Uploader, download};
@@ -46,6 +47,15 @@ pub fn open(
     settings: &RemoteSettings,
     patience: Patience,
 ) -> Result<Option<Arc<dyn Bucket>>, Error> {
+    open_beside(settings, patience, None)
+}
+
+/// Like [`open`], for a broker whose data may share a disk with the bucket.
+pub fn open_beside(
+    settings: &RemoteSettings,
+    patience: Patience,
+    disk: Option<DataDisk>,
+) -> Result<Option<Arc<dyn Bucket>>, Error> {
     let Some(url) = &settings.url else {
         return Ok(None);
     };
@@ -56,7 +66,7 @@ pub fn open(
             let path = std::path::absolute(path).map_err(|error| invalid(&error))?;
             let prefix = Path::from_absolute_path(&path).map_err(|error| invalid(&error))?;
             let files = PrefixStore::new(LocalFileSystem::new().with_fsync(true), prefix);
-            let directory = Directory::new(path, settings.delete_delay);
+            let directory = Directory::new(path, settings.delete_delay, disk);
             (Arc::new(files) as Objects, Backend::Directory(directory))
         }
         #[cfg(feature = "s3")]

@@ -42,6 +42,9 @@ pub struct PathInfo {
     pub is_shared: bool,
     /// An identifier that survives renames and differs in a copy, if the file system has one.
     pub id: Option<u128>,
+    /// The device that holds it, if the file system has devices.
+    #[doc(hidden)]
+    pub device: Option<u64>,
 }
 
 /// The step at which [`FileHandle::write_and_sync_at`] failed. Each leaves the file in a different state.

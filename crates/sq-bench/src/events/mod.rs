@@ -111,6 +111,9 @@ pub(crate) struct Args {
     /// A setting for the steady clients, such as linger.ms=0.
     #[arg(long, value_name = "KEY=VALUE")]
     client_set: Vec<Setting>,
+    /// Put the bucket of `upload` on the first broker's disk.
+    #[arg(long)]
+    bucket_on_disk: bool,
     /// Set write.caching=true on sq's bulk topic.
     #[arg(long)]
     cache_bulk: bool,
@@ -248,6 +251,7 @@ impl Bench<'_> {
                     peer_delay_ms: args.peer_delay_ms,
                     disk: self.disk,
                     has_journal_disk: args.journal_disk,
+                    has_bucket_on_disk: args.bucket_on_disk,
                     caches_bulk: args.cache_bulk,
                     caches_steady: args.cache_steady,
                     slowdown,

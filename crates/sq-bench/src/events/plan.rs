@@ -81,6 +81,7 @@ pub(crate) enum Client {
 }
 
 #[derive(Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct Plan {
     pub(crate) event: Event,
     pub(crate) subject: Subject,
@@ -91,6 +92,7 @@ pub(crate) struct Plan {
     /// `None` leaves the data in the scratch directory, which suits only events without old records.
     pub(crate) disk: Option<Spec>,
     pub(crate) has_journal_disk: bool,
+    pub(crate) has_bucket_on_disk: bool,
     pub(crate) caches_bulk: bool,
     pub(crate) caches_steady: bool,
     pub(crate) slowdown: NonZeroU32,
@@ -118,6 +120,7 @@ impl Plan {
             peer_delay_ms: 0,
             disk: None,
             has_journal_disk: false,
+            has_bucket_on_disk: false,
             caches_bulk: false,
             caches_steady: false,
             slowdown: NonZeroU32::MIN,

@@ -40,7 +40,11 @@ impl SqNode {
     ) -> Result<Self> {
         let dir = parent.join(format!("sq-{index}"));
         let http = free_address()?;
-        let mut lines = settings(plan, &parent.join("bucket"))?;
+        let bucket = match disks.filter(|_| plan.has_bucket_on_disk) {
+            Some(disks) => disks.mount_point(0)?.join("bucket"),
+            None => parent.join("bucket"),
+        };
+        let mut lines = settings(plan, &bucket)?;
         lines.push(format!("http.listen = \"{http}\""));
         create_dir(&dir)?;
         if let Some(disks) = disks {

@@ -12,14 +12,16 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
-use sq_sim::{Clock, SystemClock};
+use sq_sim::{Clock, FileHandle, FileSystem, OsFileSystem, SystemClock};
+use sq_storage::scheduler::IoClass;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -29,7 +31,27 @@ const DATA: &str = "data";
 /// How often a writer creates its folder. Each broker's cleaner may remove it once.
 const FOLDER_TRIES: u32 = 100;
 
+/// Direct writes cover whole pages.
+const PAGE_BYTES: usize = 4096;
+
+/// A broker's data directory, and the file system that schedules the I/O of its disk.
+#[derive(Clone, Debug)]
+pub struct DataDisk {
+    pub fs: Arc<dyn FileSystem>,
+    pub dir: PathBuf,
+}
+
+impl DataDisk {
+    async fn holds(&self, file: &Path) -> bool {
+        let device = async |path: &Path| self.fs.path_info(path).await.ok()?.device;
+        // The dot follows a link to the directory.
+        let own = device(&self.dir.join(".")).await;
+        own.is_some() && own == device(file).await
+    }
+}
+
 pub(super) struct Directory {
+    disk: Option<DataDisk>,
     root: PathBuf,
     /// How long a staging file must have been idle, and the interval between cleanups.
     max_idle: Duration,
@@ -38,8 +60,9 @@ pub(super) struct Directory {
 }
 
 impl Directory {
-    pub(super) fn new(root: PathBuf, delete_delay: Duration) -> Self {
+    pub(super) fn new(root: PathBuf, delete_delay: Duration, disk: Option<DataDisk>) -> Self {
         Self {
+            disk,
             root,
             max_idle: delete_delay.clamp(Duration::from_secs(1), Duration::from_hours(1)),
             cleaned: Mutex::default(),
@@ -60,26 +83,73 @@ impl Directory {
             runtime.spawn_blocking(move || protect_clusters(&root));
             runtime.spawn(sq_sim::task::child(keep_clean(folder, self.max_idle)));
         }
-        let path = self.root.join(key);
-        let writing = runtime.spawn_blocking(move || write(&path, chunks));
+        let writing = write(self.root.join(key), chunks, self.disk.clone());
         runtime.spawn(sq_sim::task::child(async {
-            let written = writing.await.map_err(sq_sim::task::report_blocking);
-            Ok(written.map_err(|()| io::Error::other("the write panicked or was cancelled"))??)
+            Ok(IoClass::Upload.scope(writing).await?)
         }))
     }
 }
 
-fn write(path: &Path, mut chunks: mpsc::Receiver<Option<Bytes>>) -> io::Result<()> {
-    let folder = path.parent().ok_or(ErrorKind::InvalidInput)?;
-    let (mut file, staged) = in_folder(folder, || stage(path))?;
-    let mut publish = || loop {
-        match chunks.blocking_recv().ok_or(ErrorKind::Interrupted)? {
-            Some(chunk) => file.write_all(&chunk)?,
-            None => return file.sync_all().and_then(|()| fs::rename(&staged, path)),
-        }
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let result = tokio::task::spawn_blocking(work)
+        .await
+        .map_err(sq_sim::task::report_blocking);
+    result.map_err(|()| io::Error::other("the write panicked or was cancelled"))?
+}
+
+async fn write(
+    path: PathBuf,
+    chunks: mpsc::Receiver<Option<Bytes>>,
+    disk: Option<DataDisk>,
+) -> io::Result<()> {
+    let folder = path.parent().ok_or(ErrorKind::InvalidInput)?.to_owned();
+    let places = (folder.clone(), path.clone());
+    let (lock, staged) = blocking(move || in_folder(&places.0, || stage(&places.1))).await?;
+    let (fs, is_shared) = match disk {
+        Some(disk) if disk.holds(&staged).await => (disk.fs, true),
+        _ => (Arc::new(OsFileSystem::blocking_pool()) as _, false),
     };
-    publish().inspect_err(|_| drop(fs::remove_file(&staged)))?;
-    File::open(folder)?.sync_all()
+    let publishing = async {
+        fill(&*fs.open(&staged).await?, chunks, is_shared).await?;
+        fs.rename(&staged, &path).await
+    };
+    if let Err(error) = publishing.await {
+        drop(fs.remove_file(&staged).await);
+        return Err(error);
+    }
+    drop(lock);
+    fs.sync_dir(&folder).await
+}
+
+/// On a disk that is shared with the broker, pages are written as they come. One sync of them all would hold up appends.
+async fn fill(
+    file: &dyn FileHandle,
+    mut chunks: mpsc::Receiver<Option<Bytes>>,
+    is_shared: bool,
+) -> io::Result<()> {
+    let (mut position, mut rest) = (0, BytesMut::new());
+    while let Some(chunk) = chunks.recv().await.ok_or(ErrorKind::Interrupted)? {
+        let len = rest.len() + chunk.len();
+        let Some(taken) = (len - len % PAGE_BYTES)
+            .checked_sub(rest.len())
+            .filter(|n| *n > 0)
+        else {
+            rest.extend_from_slice(&chunk);
+            continue;
+        };
+        let pages = [rest.split().freeze(), chunk.slice(..taken)];
+        if is_shared {
+            file.write_direct_at(position, &pages).await?;
+        } else {
+            file.write_at(position, &pages).await?;
+        }
+        position += (len - len % PAGE_BYTES) as u64;
+        rest.extend_from_slice(&chunk.slice(taken..));
+    }
+    file.write_at(position, &[rest.freeze()]).await?;
+    file.sync_all().await
 }
 
 /// Creates `folder` and runs `create`, both again if a cleaner has removed the folder in between.
@@ -209,7 +279,14 @@ mod tests {
         for chunk in [Some(Bytes::from("content")), None] {
             chunks.try_send(chunk).unwrap();
         }
-        write(path, received).unwrap();
+        run(write(path.into(), received, None)).unwrap();
+    }
+
+    fn run<T>(work: impl Future<Output = T>) -> T {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .build();
+        runtime.unwrap().block_on(work)
     }
 
     fn names(folder: &Path) -> BTreeSet<PathBuf> {
@@ -266,8 +343,44 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let (chunks, received) = mpsc::channel(1);
         drop(chunks);
-        write(&root.path().join("key"), received).unwrap_err();
+        run(write(root.path().join("key"), received, None)).unwrap_err();
         assert_eq!(names(root.path()), BTreeSet::new());
+    }
+
+    #[test]
+    fn only_uploads_to_the_data_disk_pass_its_scheduler() {
+        let root = tempfile::tempdir().unwrap();
+        let content =
+            Bytes::from_iter((0..300_000u32).map(|at| at.to_be_bytes()[2] ^ at.to_be_bytes()[3]));
+        for (data_dir, scheduled) in [(root.path(), 300_000), (Path::new("/dev"), 0)] {
+            let fs = sq_storage::journal::Journal::default()
+                .wrap(Arc::new(OsFileSystem::blocking_pool().with_direct_writes()));
+            let clock: Arc<dyn Clock> = Arc::new(SystemClock);
+            fs.schedule(sq_storage::scheduler::Schedulers::new(
+                data_dir.join("journal"),
+                false,
+                Vec::new(),
+                &clock,
+            ));
+            let disk = DataDisk {
+                fs: Arc::new(fs.clone()),
+                dir: data_dir.into(),
+            };
+            let directory = Directory::new(root.path().into(), Duration::MAX, Some(disk));
+            let (chunks, received) = mpsc::channel(10);
+            for ends in [0, 10, 4096, 4096, 9000, 12_287, 299_999, 300_000].windows(2) {
+                chunks
+                    .try_send(Some(content.slice(ends[0]..ends[1])))
+                    .unwrap();
+            }
+            chunks.try_send(None).unwrap();
+            let written =
+                run(async { directory.upload(&Handle::current(), "key", received).await });
+            assert!(written.unwrap().is_ok());
+            assert!(fs::read(root.path().join("key")).unwrap() == content);
+            let classes = &fs.schedulers().unwrap().stats()[0].classes;
+            assert_eq!(classes[IoClass::Upload as usize].bytes, scheduled);
+        }
     }
 
     #[test]

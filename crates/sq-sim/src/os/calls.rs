@@ -124,6 +124,7 @@ pub(super) fn path_info(path: &Path) -> io::Result<PathInfo> {
         is_symlink,
         is_shared: is_symlink || kind_of(&stat) == EntryKind::File && stat.st_nlink > 1,
         id: Some(u128::from(created) << 64 | u128::from(stat.st_ino)),
+        device: i128::from(stat.st_dev).try_into().ok(),
     })
 }
 
