@@ -117,6 +117,7 @@ pub struct Broker {
     pub(crate) coordinator: Arc<GroupCoordinator>,
     pub(crate) lag: Arc<LagMonitor>,
     pub(crate) transactions: Arc<TransactionCoordinator>,
+    pub(crate) forwarding: crate::handlers::forward::Forwarding,
     pub(crate) compaction: Arc<CompactionStatus>,
     /// `None` without a bucket.
     pub(crate) tiering: Option<Arc<Tiering>>,
@@ -206,11 +207,11 @@ impl Broker {
         env: BrokerEnv,
     ) -> Result<Arc<Self>, StartError> {
         let (network, reports, clock, mut rng) = (env.network, env.reports, env.clock, env.rng);
+        let fs = Arc::new(Journal::default().wrap(env.fs));
         let bucket = match env.bucket {
-            None => open_bucket(&settings)?,
+            None => open_bucket(&settings, Some(Arc::clone(&fs) as _))?,
             given => given,
         };
-        let fs = Arc::new(Journal::default().wrap(env.fs));
         #[cfg(test)]
         let panics = sq_sim::task::PanicCheck::begin();
         let clock = sq_sim::task::supervised(clock);
@@ -282,7 +283,8 @@ impl Broker {
         let (fetch_memory, coverage) = (Budget::new(limits.fetch_memory_bytes), Arc::default());
         security.add_acceptors(peer_tls);
         let fetchers = Fetchers::new(settings.fetch_session_bytes / 2);
-        Ok(Arc::new(Self {
+        let broker = Arc::new(Self {
+            forwarding: crate::handlers::forward::Forwarding::default(),
             lag: LagMonitor::start(&topics, &coordinator, fetchers, &clock, tasks),
             shares: Shares::start(&topics, &coordinator, &clock, &decoding, &fetch_memory),
             mirrors,
@@ -322,7 +324,9 @@ impl Broker {
             #[cfg(test)]
             _panics: panics,
             settings,
-        }))
+        });
+        broker.serve_forwarded();
+        Ok(broker)
     }
 
     /// The cluster that this broker belongs to; `None` if it is standalone.
@@ -424,8 +428,14 @@ async fn close_on_error<T, E>(result: Result<T, E>, meta: &Metadata) -> Result<T
     result
 }
 
-pub(crate) fn open_bucket(settings: &Settings) -> Result<Option<Arc<dyn Bucket>>, StartError> {
-    sq_remote::open(&settings.remote, Patience::Short).map_err(|error| {
+/// With the broker's `fs`, uploads to a directory on the data disk pass its scheduler.
+pub(crate) fn open_bucket(
+    settings: &Settings,
+    fs: Option<Arc<dyn FileSystem>>,
+) -> Result<Option<Arc<dyn Bucket>>, StartError> {
+    let dir = settings.data_dir.clone();
+    let disk = fs.map(|fs| sq_remote::DataDisk { fs, dir });
+    sq_remote::open_beside(&settings.remote, Patience::Short, disk).map_err(|error| {
         let (path, error) = ("remote.url".into(), io::Error::other(error));
         OpenError::Io { path, error }.into()
     })

@@ -53,6 +53,12 @@ impl Client {
         codec::decode::<R>(frame.unwrap().unwrap(), version, 0).unwrap()
     }
 
+    /// Whether the broker has closed the connection. No response may be pending.
+    pub(crate) fn is_closed(&mut self) -> bool {
+        let next = read_frame(&mut self.stream, &mut self.buffer, usize::MAX);
+        matches!(futures_util::FutureExt::now_or_never(next), Some(Ok(None)))
+    }
+
     pub(crate) async fn call<R: Request>(&mut self, version: i16, request: &R) -> R::Response {
         self.send(version, request).await;
         self.receive::<R>(version).await

@@ -43,6 +43,8 @@ pub enum Mutant {
     SealUnsynced,
     /// A replica whose write-back has failed confirms syncs, and rewrites nothing.
     TrustFailedFile,
+    /// A new coordinator runs a forwarded request after later ones of its client.
+    LateForwardRuns,
 }
 
 thread_local! {

@@ -87,7 +87,7 @@ impl Pools {
     }
 
     /// Requests a permit for a roll that only updates the metadata, and that a restarted broker's readiness waits for.
-    pub(crate) fn request_light_move(&self, is_urgent: bool) -> Slot {
+    pub(crate) fn request_staged_roll(&self, is_urgent: bool) -> Slot {
         let (pool, extra) = (Arc::clone(&self.moves), Arc::clone(&self.extra_moves));
         let turn = Arc::clone(&self.extra_turn);
         Slot::awaiting(async move {

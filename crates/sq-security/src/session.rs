@@ -22,6 +22,11 @@ impl Principal {
         Self::user("ANONYMOUS")
     }
 
+    /// The name that it was made [from](Self::user).
+    pub fn name(&self) -> &str {
+        self.0.strip_prefix("User:").unwrap_or(&self.0)
+    }
+
     /// The principal as ACLs spell it.
     pub fn as_str(&self) -> &str {
         &self.0

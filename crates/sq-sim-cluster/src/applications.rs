@@ -1,5 +1,6 @@
 //! The clients that use transactions and compacted topics, and the checks after healing.
 
+use std::cell::OnceCell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -276,6 +277,49 @@ pub(crate) async fn delay_a_marker(workload: Rc<Workload>, mut rng: StdRng) -> R
     turmoil::release(name(coordinator), name(leader));
     Turmoil.sleep(Duration::from_secs(1)).await;
     producer.end(Outcome::Aborted).await
+}
+
+/// Commits a transaction at its new coordinator, while the old one's copy of that request is held up. Then aborts the next.
+/// It names the `old` coordinator's host, and waits for that of the `new` one.
+pub(crate) async fn delay_a_commit(
+    workload: Rc<Workload>,
+    mut rng: StdRng,
+    [old, new]: [Rc<OnceCell<usize>>; 2],
+) -> Result<()> {
+    let mut producer = Producer::new(&workload, &mut rng, Version::V1, 60_000);
+    let [output, ..] = OUTPUTS;
+    producer.begin().await?;
+    producer.write(output, &updates(&mut rng, 4)).await?;
+    let old = *old.get_or_init(|| producer.coordinator_host());
+    let new = loop {
+        match new.get() {
+            Some(new) => break *new,
+            None => Turmoil.sleep(Duration::from_millis(10)).await,
+        }
+    };
+    turmoil::hold(name(old), name(new));
+    let late = producer.leave_commit_for(new)?;
+    let going_on = async {
+        Turmoil.sleep(Duration::from_millis(50)).await;
+        producer.end(Outcome::Committed).await?;
+        producer.begin().await?;
+        producer.write(output, &updates(&mut rng, 4)).await
+    };
+    let mut both = Box::pin(async { tokio::join!(biased; late.deliver(), going_on).1 });
+    // The first transaction's marker may need the link too.
+    let in_time = tokio::time::timeout(Duration::from_secs(5), &mut both).await;
+    turmoil::release(name(old), name(new));
+    match in_time {
+        Ok(written) => written?,
+        Err(_) => (&mut both).await?,
+    }
+    drop(both);
+    Turmoil.sleep(Duration::from_secs(1)).await;
+    match producer.end(Outcome::Aborted).await {
+        // The history then has an abort, and the consumers will show that it was none.
+        Err(error) if error.downcast_ref() == Some(&ResponseError::InvalidTxnState) => Ok(()),
+        ended => ended,
+    }
 }
 
 /// Reads the output, which settles every transaction's outcome, and compares it with the group.

@@ -1,5 +1,7 @@
 //! Leaders move and brokers stop under load. Many handovers meet a crash or a cut link at a random step.
 
+use std::cell::OnceCell;
+use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -8,6 +10,7 @@ use rand::seq::IndexedRandom;
 use sq_meta::{BrokerId, PartitionId};
 use sq_sim::Stop;
 
+use crate::applications;
 use crate::host::name;
 use crate::scenarios::{start_applications, verify, with_applications};
 use crate::workload::Workload;
@@ -19,6 +22,9 @@ const HANDOVER_MS: u64 = 120;
 
 /// Returns the number of records.
 pub(crate) fn run(seed: u64) -> Result<usize> {
+    if seed % 9 == 3 {
+        return a_forwarded_commit_arrives_in_the_next_transaction(seed);
+    }
     let hosts = 3 + (seed % 2) as usize;
     let (mut world, partitions) = if seed % 3 == 2 {
         let mut world = with_applications(seed, hosts, None)?;
@@ -50,6 +56,45 @@ pub(crate) fn run(seed: u64) -> Result<usize> {
         interrupt_a_handover(&mut world)?;
     }
     verify(&mut world, partitions)?;
+    Ok(world.workload.records())
+}
+
+/// The transaction coordinator moves, and the link from the old one to the new one holds up a forwarded commit.
+fn a_forwarded_commit_arrives_in_the_next_transaction(seed: u64) -> Result<usize> {
+    let mut world = with_applications(seed, 5, None)?;
+    let (old, new) = (
+        Rc::<OnceCell<usize>>::default(),
+        Rc::<OnceCell<usize>>::default(),
+    );
+    let hosts = [Rc::clone(&old), Rc::clone(&new)];
+    world.spawn_application(|workload, rng| applications::delay_a_commit(workload, rng, hosts));
+    world.wait_for("the first transaction", |_| old.get().is_some())?;
+    let old = *old.get().context("no coordinator")?;
+    let target = (old + world.rng.random_range(1..5)) % 5;
+    let id_of = |host| Some(world.host(host).ok()?.broker()?.cluster()?.id());
+    let (from, to) = id_of(old).zip(id_of(target)).context("a broker is down")?;
+    let left = move |world: &World| {
+        let logs = world
+            .state
+            .topics()
+            .filter(|t| t.name.as_str().starts_with("__sq_transactions"));
+        let chains = logs.flat_map(|log| {
+            (0..)
+                .zip(&log.partitions)
+                .map(|(at, chain)| (log.id, at, chain))
+        });
+        let led = chains.filter(|(.., chain)| chain.leader == from);
+        led.map(|(topic, partition, _)| PartitionId { topic, partition })
+            .collect::<Vec<_>>()
+    };
+    for id in left(&world) {
+        world.host(old)?.request_transfer(id, to);
+    }
+    world.wait_for("the coordinator to move", |world| left(world).is_empty())?;
+    world.run_for(Duration::from_millis(HANDOVER_MS))?;
+    new.get_or_init(|| target);
+    world.join("two transactions")?;
+    verify(&mut world, 1)?;
     Ok(world.workload.records())
 }
 

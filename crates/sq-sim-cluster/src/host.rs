@@ -362,7 +362,7 @@ impl Host {
                 () = self.sigterm.notified() => {}
                 () = replicator.cluster().removed() => {}
             }
-            replicator.hand_over().await;
+            broker.hand_over().await;
         };
         tokio::select! {
             biased;

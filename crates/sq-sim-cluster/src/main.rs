@@ -37,7 +37,7 @@ use crate::seed::{Family, Seed};
 
 const FULL_LOG: &str = "info,openraft=off,turmoil=off,sq_sim_cluster=debug";
 /// Planted bugs, with the first seed and the step of the seeds that look for each.
-const BUGS: [(Mutant, Seed, usize); 18] = [
+const BUGS: [(Mutant, Seed, usize); 19] = [
     (Mutant::ReadLocalEnd, Seed::fault(3), 7),
     (Mutant::EarlyDuplicateAck, Seed::fault(3), 7),
     (Mutant::SealAtSwitch, Seed::fault(3), 7),
@@ -56,6 +56,7 @@ const BUGS: [(Mutant, Seed, usize); 18] = [
     (Mutant::TrustCachedReplica, Seed(Family::Caching, 0), 1),
     (Mutant::SealUnsynced, Seed(Family::Caching, 0), 1),
     (Mutant::TrustFailedFile, Seed(Family::Caching, 0), 1),
+    (Mutant::LateForwardRuns, Seed(Family::Handovers, 3), 9),
 ];
 /// The index of the bug that is planted in the journal.
 const JOURNAL_BUG: usize = BUGS.len();

@@ -100,6 +100,13 @@ impl Producer {
         self.coordinator.host
     }
 
+    /// Turns to another coordinator. Returns a commit that is still on its way to the last one.
+    pub(crate) fn leave_commit_for(&mut self, host: usize) -> Result<LateRequest> {
+        let late = self.coordinator.commit_late(&self.session)?;
+        self.coordinator = Client::new(self.workload.hosts, host);
+        Ok(late)
+    }
+
     pub(crate) fn leader_hosts(&self) -> impl Iterator<Item = usize> {
         self.leaders.values().map(|leader| leader.host)
     }

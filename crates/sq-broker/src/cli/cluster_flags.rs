@@ -8,13 +8,13 @@ use std::sync::Arc;
 use clap::Args;
 use sq_config::{HostPort, Loader, Settings};
 use sq_meta::{BrokerId, Rejection};
-use sq_replication::Replicator;
 use sq_replication::membership::{Cluster, StartError, is_member};
 use sq_sim::{FileSystem, OsFileSystem, SystemClock};
 use sq_storage::WalConfig;
 use sq_storage::journal::{JournalConfig, replay};
 use tokio::sync::watch;
 
+use crate::broker::Broker;
 use crate::retrying_fs::retrying;
 
 #[derive(Clone, Debug, Args)]
@@ -152,18 +152,22 @@ pub(super) fn greet(cluster: &Cluster) {
 /// Stops the listener after a signal or a decommission, once other brokers lead its partitions.
 pub(super) fn stop_after_handover(
     mut signal: watch::Receiver<bool>,
-    replicator: Arc<Replicator>,
+    broker: &Arc<Broker>,
+    cluster: Cluster,
 ) -> watch::Receiver<bool> {
+    let broker = Arc::downgrade(broker);
     let (stop, stopped) = watch::channel(false);
     sq_sim::task::spawn(async move {
         tokio::select! {
             biased;
             _ = signal.wait_for(|stop| *stop) => {}
-            () = replicator.cluster().removed() => if replicator.cluster().exclusion().is_none() {
+            () = cluster.removed() => if cluster.exclusion().is_none() {
                 tracing::info!("this broker was decommissioned; stopping");
             },
         }
-        replicator.hand_over().await;
+        if let Some(broker) = broker.upgrade() {
+            broker.hand_over().await;
+        }
         stop.send_replace(true);
     });
     stopped

@@ -161,7 +161,7 @@ async fn check_bucket(settings: &Settings, check: Check) -> Result<()> {
         *path = std::path::absolute(&path)?;
         while !path.exists() && path.pop() {}
     }
-    if let Some(bucket) = crate::broker::open_bucket(&settings)?
+    if let Some(bucket) = crate::broker::open_bucket(&settings, None)?
         && check == Check::Full
     {
         bucket.check_access(SysRng.try_next_u64()?).await?;

@@ -221,7 +221,7 @@ impl ServeArgs {
             if let Err(error) = replicator.cluster().watch_for_freezes() {
                 tracing::warn!(%error, "cannot start the thread that detects freezes of this process");
             }
-            stop = cluster_flags::stop_after_handover(stop, Arc::clone(replicator));
+            stop = cluster_flags::stop_after_handover(stop, &broker, replicator.cluster().clone());
         }
         let inspector = Inspector::start(&broker);
         if let Some(http) = &http {

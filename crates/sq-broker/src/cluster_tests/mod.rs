@@ -4,6 +4,7 @@ mod admin;
 mod caching;
 mod copies;
 mod failovers;
+mod forwarding;
 mod handovers;
 mod incidents;
 mod io_classes;

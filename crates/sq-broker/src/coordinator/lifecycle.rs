@@ -4,13 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kafka_protocol::ResponseError;
+use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use sq_partition::Leadership;
+use sq_sim::Instant;
 use sq_sim::task::{Restarts, Running, boxed};
 use sq_util::log_throttle::LogThrottle;
 use tokio::sync::{mpsc, watch};
 
+use super::forwarding::{Arrivals, Location, Turn};
 use super::shard::{Env, Job, Machine, Preloaded, Shard};
 use super::state_log::{LogPartition, is_damage};
 
@@ -29,8 +32,29 @@ type Status<M> = Option<Result<mpsc::Sender<Job<M>>, ResponseError>>;
 
 pub(super) struct ShardHandle<M: Machine> {
     status: watch::Receiver<Status<M>>,
-    leadership: watch::Receiver<Leadership>,
+    pub(super) place: ShardPlace,
     _task: Running<()>,
+}
+
+/// Which broker serves a shard, and the clients that have followed it here.
+pub(crate) struct ShardPlace {
+    broker_id: i32,
+    leadership: watch::Receiver<Leadership>,
+    location: watch::Receiver<Location>,
+    arrivals: Mutex<Arrivals>,
+}
+
+impl ShardPlace {
+    pub(crate) fn location(&self) -> watch::Receiver<Location> {
+        self.location.clone()
+    }
+
+    /// This broker's epoch and a request's turn in it, while forwarded requests may come.
+    pub(crate) fn turn(&self, client: u32, now: Instant) -> Option<(i32, Turn)> {
+        let Leadership { leader, epoch, .. } = *self.leadership.borrow();
+        leader.filter(|leader| *leader == self.broker_id)?;
+        Some((epoch, self.arrivals.lock().of(epoch, client, now)?))
+    }
 }
 
 impl<M: Machine> ShardHandle<M> {
@@ -42,8 +66,16 @@ impl<M: Machine> ShardHandle<M> {
     ) -> Self {
         let (sender, status) = watch::channel(None);
         let (leadership, clock) = (partition.leadership(), Arc::clone(&env.clock));
+        let location = watch::Sender::new(Location::Elsewhere);
+        let place = ShardPlace {
+            broker_id: env.broker_id,
+            leadership,
+            location: location.subscribe(),
+            arrivals: Mutex::default(),
+        };
         let task = Lifecycle {
             env,
+            location,
             index,
             partition,
             rng,
@@ -53,13 +85,13 @@ impl<M: Machine> ShardHandle<M> {
         };
         Self {
             status,
-            leadership,
+            place,
             _task: sq_sim::task::start(&*clock, task.run()),
         }
     }
 
     pub(super) fn leader(&self) -> Option<i32> {
-        self.leadership.borrow().leader
+        self.place.leadership.borrow().leader
     }
 
     pub(super) async fn send(&self, job: Job<M>) -> Result<(), ResponseError> {
@@ -82,6 +114,7 @@ struct Lifecycle<M: Machine> {
     partition: Arc<dyn LogPartition>,
     rng: StdRng,
     status: watch::Sender<Status<M>>,
+    location: watch::Sender<Location>,
     preloaded: Option<Preloaded<M>>,
     errors: LogThrottle,
 }
@@ -104,6 +137,10 @@ impl<M: Machine> Lifecycle<M> {
         let mut leadership = self.partition.leadership();
         loop {
             let current = *leadership.borrow_and_update();
+            let (env, leader) = (&self.env, (current.leader, current.epoch));
+            self.location.send_modify(|location| {
+                *location = location.after(env.broker_id, leader, env.clock.now());
+            });
             tokio::select! {
                 biased;
                 changed = leadership.wait_for(|next| *next != current) => if changed.is_err() {

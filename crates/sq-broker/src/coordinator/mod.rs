@@ -4,6 +4,7 @@
 //! partition coordinates that partition's keys in a [`Shard`].
 
 mod eviction;
+pub(crate) mod forwarding;
 mod groups;
 mod host;
 mod lifecycle;
@@ -23,6 +24,7 @@ use std::sync::{Arc, OnceLock};
 pub(crate) use groups::GroupCoordinator;
 use kafka_protocol::ResponseError;
 use lifecycle::ShardHandle;
+pub(crate) use lifecycle::ShardPlace;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use shard::{Env, Job, Machine, Shard};
@@ -121,6 +123,10 @@ impl<M: Machine> Coordinator<M> {
     /// The id of the broker that coordinates a key.
     pub(crate) fn leader(&self, key: &str) -> Option<i32> {
         self.shard(key)?.leader()
+    }
+
+    pub(crate) fn place(&self, key: &str) -> Option<&ShardPlace> {
+        Some(&self.shard(key)?.place)
     }
 
     async fn send(&self, key: &str, job: Job<M>) -> Result<(), ResponseError> {

@@ -29,6 +29,9 @@ use crate::topics::{TRANSACTIONS_KIND, Topics};
 /// backoff after `CONCURRENT_TRANSACTIONS`.
 const COMPLETION_WAIT: Duration = Duration::from_secs(2);
 
+/// The pauses between the attempts to reach a coordinator that is moving.
+const MOVE_RETRIES_MS: [u64; 6] = [1, 2, 4, 8, 16, 32];
+
 /// How often a broker looks for a state log that another one has created.
 const LOG_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -260,8 +263,22 @@ impl TransactionCoordinator {
             .unwrap_or(Err(ResponseError::ConcurrentTransactions))
     }
 
-    /// Verifies or adds participants, wherever the coordinator is.
+    /// Verifies or adds participants, wherever the coordinator is. Follows one that moves, to spare the producer a backoff.
     pub(crate) async fn verify(&self, request: Verify) -> Verdict {
+        let topics = self.env.shared.participants.topics.upgrade();
+        if topics.is_some_and(|topics| topics.is_clustered()) {
+            for delay_ms in MOVE_RETRIES_MS {
+                match self.verify_at_leader(request.clone()).await {
+                    Err(ResponseError::NotCoordinator) => {}
+                    verdict => return verdict,
+                }
+                self.env.clock.sleep(Duration::from_millis(delay_ms)).await;
+            }
+        }
+        self.verify_at_leader(request).await
+    }
+
+    async fn verify_at_leader(&self, request: Verify) -> Verdict {
         match self.leader(&request.id) {
             Some(leader) if leader != self.env.broker_id => {
                 let call = Call {

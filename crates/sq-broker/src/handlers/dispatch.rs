@@ -7,6 +7,7 @@ use sq_protocol::table::{AnyRequest as R, AnyResponse, ApiId};
 use sq_util::budget::MemoryPermit;
 use tokio::sync::watch;
 
+use super::forward::Forwardable;
 use super::security::{self, acls, users};
 use super::transaction::{self, init_producer_id};
 use super::{
@@ -40,8 +41,24 @@ pub(crate) type Answering = ResponseFuture<'static, (AnyResponse, MemoryPermit)>
 /// one. Long waits belong in the future that the arm returns.
 ///
 /// `turn` is called only for a [`Started::Concurrent`] request. Its result turns true once all earlier responses are written.
-#[expect(clippy::too_many_lines, reason = "one arm for each API")]
 pub(crate) async fn dispatch(
+    broker: Arc<Broker>,
+    context: RequestContext,
+    request: R,
+    caller: impl FnOnce() -> Caller,
+    turn: impl FnOnce() -> watch::Receiver<bool>,
+    stop: &mut watch::Receiver<bool>,
+) -> Started {
+    let forwardable = Forwardable::new(&broker, &context, &request).await;
+    let started = run_here(broker, context, request, caller, turn, stop).await;
+    match forwardable {
+        Some(request) => request.follow(started),
+        None => started,
+    }
+}
+
+#[expect(clippy::too_many_lines, reason = "one arm for each API")]
+async fn run_here(
     broker: Arc<Broker>,
     context: RequestContext,
     request: R,

@@ -207,7 +207,7 @@ pub(super) fn wire_id(id: sq_meta::BrokerId) -> BrokerId {
 /// The live brokers. A broker without a controller lists all, so that clients can try the others.
 ///
 /// An answer that `names_topics` keeps a failed broker for a moment, because librdkafka forgets a new leader if the same
-/// answer drops the old one. Tools ask for all topics or none.
+/// answer drops the old one. A listing of all topics, or of none, drops it at once.
 fn brokers(
     broker: &Broker,
     listener: Option<&str>,

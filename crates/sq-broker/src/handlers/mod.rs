@@ -25,6 +25,7 @@ mod dynamic_configs;
 mod elect_leaders;
 pub(crate) mod fetch;
 mod find_coordinator;
+pub(crate) mod forward;
 mod group;
 mod leader_hints;
 mod list_config_resources;

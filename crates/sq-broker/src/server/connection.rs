@@ -23,6 +23,7 @@ use sq_util::work_timer::WorkTimer;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
+use super::coordinator_link::CoordinatorLink;
 use super::lease::{Admission, Expiry, Lease};
 use super::listing::Repeatable;
 use super::login::{self, LoginEnv, LoginError, Renewal};
@@ -170,6 +171,7 @@ pub(super) struct Connection {
     return_seen: u64,
     write_targets: parking_lot::Mutex<WriteTargets>,
     commits: Box<audit::Commits>,
+    link: parking_lot::Mutex<CoordinatorLink>,
     cursor: Arc<Mutex<FetchCursor>>,
     ahead: Arc<ReadAhead>,
     /// Bytes of this connection's requests in flight.
@@ -307,6 +309,7 @@ impl Connection {
             expiry,
             respond_now: watch::Sender::new(false),
             commits: Box::default(),
+            link: CoordinatorLink::new(broker.clock.now()).into(),
             return_seen: broker.topics.current().last_return,
             write_targets: parking_lot::Mutex::default(),
             cursor: Arc::new(Mutex::new(FetchCursor::default())),
@@ -417,6 +420,7 @@ impl Connection {
                 // An error means that the stop sender was dropped.
                 _ = stop.wait_for(|stop| *stop) => return Ok(None),
                 next = self.next_length(&mut reader, buffer) => next?,
+                () = self.coordinator_moved() => return Ok(None),
             };
             let Some(length) = next else { return Ok(None) };
             slot.activity.set_reading();
@@ -469,6 +473,15 @@ impl Connection {
                 memory,
             });
         }
+    }
+
+    /// Completes once the connection is idle, and its only use was a coordinator that has moved.
+    async fn coordinator_moved(&self) {
+        let Some(moved) = self.link.lock().moved(&self.broker) else {
+            return std::future::pending().await;
+        };
+        moved.await;
+        self.responses.settled().await;
     }
 
     /// Waits until a produce request may start. Its `memory` is released once its batches are stored.
@@ -697,6 +710,7 @@ impl Connection {
         if let Some(cause) = Cause::of_request(&broker.topics, head.version, &request) {
             self.report_old_client(client_id.as_bytes(), head, cause);
         }
+        self.link.lock().observe(broker, head.api, &request);
         let continues_commits = self.commits.observe(&request, &*broker.clock);
         let context = RequestContext {
             continues_commits,

@@ -1,6 +1,7 @@
 //! The TCP server for Kafka clients.
 
 mod connection;
+mod coordinator_link;
 mod endpoint;
 mod handshakes;
 mod lease;

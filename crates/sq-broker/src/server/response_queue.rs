@@ -137,6 +137,18 @@ impl ResponseQueue {
         self.state.lock().is_answering = false;
     }
 
+    /// Waits until [`is_settled`](Self::is_settled). The reader is polled after each turn of the writer.
+    pub(super) async fn settled(&self) {
+        let poll = || {
+            if self.is_settled() {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
+            }
+        };
+        std::future::poll_fn(|_| poll()).await;
+    }
+
     /// Whether no request is queued or unanswered.
     pub(super) fn is_settled(&self) -> bool {
         let state = self.state.lock();

@@ -37,6 +37,8 @@ pub enum Feature {
     /// [`SwitchChange`](super::mirror_switch::SwitchChange), fenced promotions, the failure of a topic that is deleted at the
     /// source, and snapshot version 19.
     MirrorSwitches,
+    /// The peer call that passes a client's request from an old coordinator to the new one.
+    ForwardedRequests,
 }
 
 impl Feature {
@@ -53,6 +55,7 @@ impl Feature {
         Self::CacheRing,
         Self::TopicPolicies,
         Self::MirrorSwitches,
+        Self::ForwardedRequests,
     ];
 
     /// The level from which it may be used.
@@ -67,7 +70,8 @@ impl Feature {
             | Self::DeletionTimes
             | Self::CacheRing
             | Self::TopicPolicies
-            | Self::MirrorSwitches => 17,
+            | Self::MirrorSwitches
+            | Self::ForwardedRequests => 17,
         }
     }
 
@@ -94,6 +98,9 @@ impl Feature {
             }
             Self::MirrorSwitches => {
                 "switches between a primary and its standby, and mirrors that follow users, ACLs and quotas"
+            }
+            Self::ForwardedRequests => {
+                "offset commits and transactions that go on while their coordinator moves"
             }
         }
     }

@@ -126,6 +126,12 @@ impl Partition {
         std::future::pending().await
     }
 
+    /// Whether this broker has just handed the partition over, and passes appends on.
+    pub fn is_forwarding(&self) -> bool {
+        let partition = self.as_replicated();
+        partition.is_some_and(|partition| partition.log.is_forwarding())
+    }
+
     /// Whether the producer of the last append, which was forwarded, can be sent to the new leader.
     pub fn has_forwarded_alone(&self) -> bool {
         let partition = self.as_replicated();

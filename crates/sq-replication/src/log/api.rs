@@ -87,6 +87,14 @@ pub trait StateMachine: Debug + Send + Sync {
         false
     }
 
+    /// What the next leader needs to admit an entry that is forwarded, besides the state of the log.
+    fn export_admission(&self, _entry: &Entry) -> Bytes {
+        Bytes::new()
+    }
+
+    /// Takes what the previous leader has [exported](Self::export_admission), which is not empty.
+    fn import_admission(&self, _entry: &Entry, _admission: &Bytes) {}
+
     /// Reports that this broker will probably be the next leader. The handover waits a few seconds for the future.
     fn prepare_to_lead(&self, _committed: CommittedLog) -> BoxFuture<'static, ()> {
         Box::pin(async {})

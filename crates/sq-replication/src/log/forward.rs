@@ -53,6 +53,7 @@ pub(super) struct Forwarder {
 impl Forwarder {
     /// `last_append` is when the old leader last committed one.
     pub(super) fn new(log: Arc<Shared>, to: BrokerId, epoch: u32, last_append: Duration) -> Self {
+        log.is_forwarding.store(true, Ordering::Release);
         Self {
             _counted: Arc::clone(&log.context.forwarding),
             log,
@@ -130,9 +131,14 @@ impl Forwarder {
             is_alone = proposal.arrived >= self.last_append + ALONE_AFTER && self.taken.len() == 1;
             self.last_append = proposal.arrived;
         }
-        let entries = self.taken.iter().map(|p| p.entry.clone()).collect();
+        let export = |p: &Proposal| (p.entry.clone(), log.machine.export_admission(&p.entry));
+        let (entries, admissions) = self.taken.iter().map(export).unzip();
         let key = SegmentKey::new(log.id, self.epoch, SegmentId(0));
-        let call = Call::Forward(Forward { entries, timeline });
+        let call = Call::Forward(Forward {
+            entries,
+            timeline,
+            admissions,
+        });
         let offsets = log.context.call(self.to, key, &call).await;
         let mut is_whole = offsets.is_ok();
         let mut offsets = offsets.into_iter().flat_map(|response| response.offsets);
@@ -152,6 +158,7 @@ impl Forwarder {
 
 impl Drop for Forwarder {
     fn drop(&mut self) {
+        self.log.is_forwarding.store(false, Ordering::Release);
         self.log.has_forwarded_alone.store(false, Ordering::Release);
         for proposal in self.taken.drain(..) {
             self.log.refuse(proposal, AppendError::NotLeader);
@@ -166,9 +173,13 @@ impl ReplicatedLog {
             self.record_handover(timeline);
         }
         let (mut pending, mut offsets) = (Vec::new(), Vec::new());
+        let mut admissions = forward.admissions.into_iter();
         for entry in forward.entries {
             if entry.record_count == 0 || !self.shared.machine.may_forward(&entry) {
                 break;
+            }
+            if let Some(admission) = admissions.next().filter(|bytes| !bytes.is_empty()) {
+                self.shared.machine.import_admission(&entry, &admission);
             }
             pending.push(self.append(entry, None, ()).await);
         }

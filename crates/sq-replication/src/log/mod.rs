@@ -28,7 +28,7 @@ use crate::context::Context;
 use crate::model::committed::CommittedLog;
 use crate::model::entry::Entry;
 use api::{AppendError, LogConfig, LogError, Role, StateMachine, Status};
-use leader::Seat;
+use leader::LeaderCell;
 use shared::{Command, Proposal, Shared, View};
 
 /// Uncommitted bytes of one partition. This bounds the tail that a failover copies.
@@ -42,7 +42,7 @@ pub struct ReplicatedLog {
     shared: Arc<Shared>,
     /// Bounded by `uncommitted_bytes`.
     commands: mpsc::UnboundedSender<Command>,
-    seat: Arc<Seat>,
+    cell: Arc<LeaderCell>,
     uncommitted_bytes: Arc<Semaphore>,
     /// Set in a handle that reads for another broker's leadership.
     followed: Option<Arc<CommittedLog>>,
@@ -99,6 +99,7 @@ impl ReplicatedLog {
             history: Mutex::new(history),
             handovers: Mutex::default(),
             has_forwarded_alone: false.into(),
+            is_forwarding: false.into(),
             has_cached: config.sync_interval.is_some().into(),
             written: Mutex::default(),
             summaries: Mutex::default(),
@@ -106,13 +107,13 @@ impl ReplicatedLog {
         });
         task::publish_role(&shared, Role::Candidate);
         let (commands, inbox) = mpsc::unbounded_channel();
-        let seat = Arc::default();
-        let task = task::run(Arc::clone(&shared), Arc::clone(&seat), inbox, is_new, stop);
+        let cell = Arc::default();
+        let task = task::run(Arc::clone(&shared), Arc::clone(&cell), inbox, is_new, stop);
         tokio::spawn(sq_sim::task::start(&*shared.context.clock, task));
         Self {
             shared,
             commands,
-            seat,
+            cell,
             uncommitted_bytes: Arc::new(Semaphore::new(UNCOMMITTED_BYTES as usize)),
             followed: None,
         }
@@ -220,6 +221,11 @@ impl ReplicatedLog {
         self.shared.handovers.lock().iter().cloned().collect()
     }
 
+    /// Whether this broker has just handed the log over, and passes appends on.
+    pub fn is_forwarding(&self) -> bool {
+        self.shared.is_forwarding.load(Ordering::Acquire)
+    }
+
     /// Whether the last append was forwarded, with no other one near it. Its producer can then be sent to
     /// the new leader, without a later batch passing an earlier one.
     pub fn has_forwarded_alone(&self) -> bool {
@@ -254,7 +260,7 @@ impl ReplicatedLog {
     }
 
     pub(crate) fn wake(&self) {
-        self.seat.is_outdated.store(true, Ordering::SeqCst);
+        self.cell.is_outdated.store(true, Ordering::SeqCst);
         self.shared.wake.notify_one();
     }
 
@@ -267,6 +273,6 @@ impl ReplicatedLog {
     }
 
     fn send(&self, command: Command) {
-        self.seat.submit(command, &self.commands);
+        self.cell.submit(command, &self.commands);
     }
 }

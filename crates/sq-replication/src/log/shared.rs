@@ -41,6 +41,7 @@ pub(super) struct Shared {
     pub(super) handovers: Mutex<VecDeque<Arc<RollRecord>>>,
     /// The last append was forwarded, and no other came shortly before it.
     pub(super) has_forwarded_alone: AtomicBool,
+    pub(super) is_forwarding: AtomicBool,
     /// The log has had a sync interval since this process started.
     pub(super) has_cached: AtomicBool,
     /// The bytes committed since this broker became the leader.

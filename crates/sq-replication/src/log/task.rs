@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::api::{AppendError, Role};
 use super::forward::{Forwarder, micros};
-use super::leader::{Departure, Drained, Leader, Seat};
+use super::leader::{Departure, Drained, Leader, LeaderCell};
 use super::shared::{Command, Shared, Succession};
 use super::{handover, recovery};
 use crate::model::handover::Timeline;
@@ -44,7 +44,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
 struct Task {
     log: Arc<Shared>,
-    seat: Arc<Seat>,
+    cell: Arc<LeaderCell>,
     inbox: UnboundedReceiver<Command>,
     /// Consecutive failed elections.
     failures: u32,
@@ -54,14 +54,14 @@ struct Task {
 
 pub(super) async fn run(
     log: Arc<Shared>,
-    seat: Arc<Seat>,
+    cell: Arc<LeaderCell>,
     inbox: UnboundedReceiver<Command>,
     is_new: bool,
     stop: CancellationToken,
 ) {
     let mut task = Task {
         log,
-        seat,
+        cell,
         inbox,
         failures: 0,
         left_over: None,
@@ -217,8 +217,8 @@ impl Task {
         self.failures = 0;
         let chain = self.log.chain()?;
         let is_current = chain.epoch == start.epoch.0;
-        let (log, seat) = (Arc::clone(&self.log), Arc::clone(&self.seat));
-        is_current.then(|| Box::new(Leader::new(log, seat, &chain, start)))
+        let (log, cell) = (Arc::clone(&self.log), Arc::clone(&self.cell));
+        is_current.then(|| Box::new(Leader::new(log, cell, &chain, start)))
     }
 
     async fn serve(&mut self, leader: Box<Leader>) {
@@ -275,6 +275,7 @@ impl Task {
                 return false;
             }
         }
+        let mut forwarder = Forwarder::new(log.clone(), to, epoch + 1, drained.committed_at);
         publish_role(&log, Role::Candidate);
         context.handovers.fetch_add(1, Ordering::Relaxed);
         let since = |at| micros(context.node.now().saturating_sub(at));
@@ -283,7 +284,6 @@ impl Task {
             ready_us: since(drained.ready_at),
             ..drained.timeline
         };
-        let mut forwarder = Forwarder::new(log.clone(), to, epoch + 1, drained.committed_at);
         // A call to a leader that has died must not hold up this broker's own candidacy.
         let is_needed = async {
             while log

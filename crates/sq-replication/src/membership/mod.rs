@@ -289,6 +289,11 @@ impl Cluster {
         self.inner.stopping.cancel();
     }
 
+    /// Whether this broker has [announced](Self::announce_stopping) its stop.
+    pub fn is_stopping(&self) -> bool {
+        self.inner.stopping.is_cancelled()
+    }
+
     /// Completes once this broker has been decommissioned and has left the Raft group, or a peer has
     /// shown that its data directory is out of date.
     pub async fn removed(&self) {

@@ -83,7 +83,7 @@ pub(super) fn decode(payload: &Bytes) -> io::Result<Vec<Bytes>> {
 }
 
 /// Whether keeping a request would pin too much of its batch.
-pub(super) fn is_slice(request: &Bytes, payload: &Bytes) -> bool {
+pub(super) fn must_copy(request: &Bytes, payload: &Bytes) -> bool {
     request.len() < payload.len() / MAX_PINNED
 }
 
@@ -164,7 +164,7 @@ mod tests {
     fn a_small_request_must_not_pin_its_batch() {
         let payload = encode(&[vec![1; 100], vec![2; 1000]]);
         let requests = decode(&payload).unwrap();
-        let slices = requests.iter().map(|request| is_slice(request, &payload));
+        let slices = requests.iter().map(|request| must_copy(request, &payload));
         assert!(slices.eq([true, false]));
     }
 }

@@ -172,8 +172,8 @@ impl Endpoint {
         for (id, request) in (first_id..).zip(requests) {
             let mut ticket = Ticket::new(self.local.id, Some(Arc::clone(recipient)), id);
             ticket.permit = room.split(cost(&request) as usize);
-            let is_slice = batch::is_slice(&request, payload);
-            handler.handle(from, request, is_slice, ticket);
+            let must_copy = batch::must_copy(&request, payload);
+            handler.handle(from, request, must_copy, ticket);
         }
         Ok(())
     }

@@ -94,6 +94,6 @@ impl Drop for Ticket {
 /// Serves the requests that arrive in batches.
 pub(crate) trait BatchHandler: Send + Sync {
     /// Called in arrival order for each peer and lane, among the calls of [`Handler`](super::Handler).
-    /// A request that `is_slice` of a much larger buffer must be copied before it is kept.
-    fn handle(&self, from: BrokerId, request: Bytes, is_slice: bool, ticket: Ticket);
+    /// With `must_copy`, the request is a small part of a large buffer, which keeping it would pin.
+    fn handle(&self, from: BrokerId, request: Bytes, must_copy: bool, ticket: Ticket);
 }

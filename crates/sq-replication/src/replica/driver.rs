@@ -65,18 +65,18 @@ impl Driver {
         (driver, task)
     }
 
-    /// Starts an append. Appends take effect in the order of these calls. Its entries are copied before they are kept
-    /// if it `is_slice` of a much larger buffer.
+    /// Starts an append. Appends take effect in the order of these calls. With `must_copy`, its entries are copied
+    /// before they are kept.
     pub(crate) fn append(
         &self,
         from: BrokerId,
         key: SegmentKey,
-        (append, is_slice): (Append, bool),
+        (append, must_copy): (Append, bool),
         mut ticket: Ticket,
     ) {
         let result = match Write::new(Arc::clone(&self.store), from, key, &append) {
             Ok(write) if append.entries.is_empty() => {
-                write.replica.enqueue(append, is_slice, &mut None)
+                write.replica.enqueue(append, must_copy, &mut None)
             }
             Ok(write) => {
                 let replica = Arc::clone(&write.replica);
@@ -86,7 +86,7 @@ impl Driver {
                     ticket,
                     self.writes.begin(),
                 ));
-                return match (replica.enqueue(append, is_slice, &mut request), request) {
+                return match (replica.enqueue(append, must_copy, &mut request), request) {
                     (Ok(()), Some(request)) => request.queue(),
                     (refused, Some(request)) => request.waiter.answer(refused, || None),
                     (_, None) => {}
@@ -115,13 +115,13 @@ impl Driver {
 }
 
 impl BatchHandler for Driver {
-    fn handle(&self, from: BrokerId, request: Bytes, is_slice: bool, mut ticket: Ticket) {
+    fn handle(&self, from: BrokerId, request: Bytes, must_copy: bool, mut ticket: Ticket) {
         let error = match messages::Request::decode(request) {
             Ok(messages::Request {
                 key,
                 call: Some(Call::Append(append)),
             }) => {
-                return self.append(from, key, (append, is_slice), ticket);
+                return self.append(from, key, (append, must_copy), ticket);
             }
             Ok(_) => ReplicaError::unavailable("a batch may hold only appends"),
             Err(error) => ReplicaError::unavailable(error),

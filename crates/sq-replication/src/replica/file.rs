@@ -161,7 +161,7 @@ impl Replica {
     pub(super) fn enqueue(
         self: &Arc<Self>,
         append: Append,
-        is_slice: bool,
+        must_copy: bool,
         request: &mut Option<Request>,
     ) -> Result<(), ReplicaError> {
         let queue = &mut *self.queue.lock();
@@ -179,7 +179,7 @@ impl Replica {
             if self.try_bypass(queue, (batch, append.sync_interval_ms), request, left == 0) {
                 continue;
             }
-            if is_slice {
+            if must_copy {
                 entry.payload = Bytes::copy_from_slice(&entry.payload);
             }
             let batch = envelope::encode(entry, append.high_watermark);

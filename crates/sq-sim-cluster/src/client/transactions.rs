@@ -40,6 +40,14 @@ impl Session {
         self.transactional_id.clone().into()
     }
 
+    fn end_request(&self, commit: bool) -> kafka::EndTxnRequest {
+        kafka::EndTxnRequest::default()
+            .with_transactional_id(self.id())
+            .with_producer_id(self.producer_id.into())
+            .with_producer_epoch(self.epoch)
+            .with_committed(commit)
+    }
+
     fn produce_request(&self, partition: TopicPartition, batch: Bytes) -> kafka::ProduceRequest {
         produce_request(partition, batch).with_transactional_id(Some(self.id()))
     }
@@ -144,11 +152,7 @@ impl Client {
     }
 
     pub(crate) async fn end(&mut self, session: &mut Session, commit: bool) -> Result<()> {
-        let request = kafka::EndTxnRequest::default()
-            .with_transactional_id(session.id())
-            .with_producer_id(session.producer_id.into())
-            .with_producer_epoch(session.epoch)
-            .with_committed(commit);
+        let request = session.end_request(commit);
         let response = self.call(session.api_version(3, 5), request).await?;
         check(response.error_code)?;
         if session.version == Version::V2 {
@@ -156,6 +160,12 @@ impl Client {
             session.epoch = response.producer_epoch;
         }
         Ok(())
+    }
+
+    /// A commit that has not arrived yet.
+    pub(crate) fn commit_late(&self, session: &Session) -> Result<LateRequest> {
+        let request = session.end_request(true);
+        Ok(self.delay(encode(session.api_version(3, 5), &request)?))
     }
 
     /// The offset that transactions have committed, or 0.

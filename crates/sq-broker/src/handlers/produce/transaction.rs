@@ -55,7 +55,7 @@ pub(super) async fn verify(
             let message =
                 "the transactional batches of a request must have one producer id and epoch";
             refusals.insert(key, Rejection::new(ResponseError::InvalidRecord, message));
-        } else if !partition.is_unavailable()
+        } else if (!partition.is_unavailable() || partition.is_forwarding())
             && partition.has_room_for(own.0)
             && partition.with_state(|state, _| state.transactions.is_open(own.0, own.1))
                 != Some(true)
@@ -82,7 +82,7 @@ pub(super) async fn verify(
         match &verdict {
             Ok(answer) if answer.accepted.get(at) == Some(&true) => {
                 let verified = Verified {
-                    epoch,
+                    epoch: epoch.into(),
                     number: answer.number,
                     at_ms,
                 };

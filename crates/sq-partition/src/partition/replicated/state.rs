@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
+use prost::Message;
 use sq_protocol::batch::{BatchHeader, HEADER_LEN, empty_batch, unsynced_batch};
 use sq_replication::{CommittedLog, Entry, Role, StateMachine, Status};
 use sq_roll::internal::ExpiryClock;
@@ -16,7 +17,10 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::partition::archive::ArchiveView;
 use crate::partition::state::producers::{ProducerLimits, ProducerStamp};
-use crate::partition::state::{CommittedBatch, Origin, PartitionState, Placement, SharedState};
+use crate::partition::state::transactions::Verified;
+use crate::partition::state::{
+    CommittedBatch, Origin, PartitionState, Placement, Role as BatchRole, SharedState,
+};
 use crate::partition::waiters::Waiters;
 use crate::partition::{AppendError, Leadership, PartitionId};
 
@@ -166,6 +170,13 @@ impl ReplicatedState {
     }
 }
 
+/// The producer id of a transaction's records.
+fn transaction_of(entry: &Entry) -> Option<i64> {
+    let origin = Origin::of(&entry.payload);
+    let producer = origin.producer?;
+    matches!(origin.role, BatchRole::Data).then_some(producer.producer_id)
+}
+
 impl StateMachine for ReplicatedState {
     /// The state logs of groups and transactions.
     fn is_urgent(&self) -> bool {
@@ -183,6 +194,7 @@ impl StateMachine for ReplicatedState {
         }
         let mut state = self.lock();
         restored.producers.take_over_failures(&state.producers);
+        (restored.transactions).take_over_verified(&mut state.transactions);
         *state = restored;
         is_valid
     }
@@ -216,8 +228,7 @@ impl StateMachine for ReplicatedState {
 
     fn admit(&self, entry: &Entry) -> Result<Option<u64>, Box<dyn Error + Send + Sync>> {
         let origin = Origin::of(&entry.payload);
-        if origin.producer.is_none() && matches!(origin.role, crate::partition::state::Role::Plain)
-        {
+        if origin.producer.is_none() && matches!(origin.role, BatchRole::Plain) {
             return Ok(None);
         }
         let mut state = self.lock();
@@ -285,12 +296,30 @@ impl StateMachine for ReplicatedState {
         }
     }
 
-    /// Only the leader knows which transactions it has verified, and the append time of a batch that is retried.
+    /// Only the leader knows the append time of a batch that is retried. A late marker without a number could end another transaction.
     fn may_forward(&self, entry: &Entry) -> bool {
         BatchHeader::parse(&entry.payload).is_some_and(|header| {
-            let flags = header.attributes;
-            !(header.is_loss() || flags.is_transactional() || flags.is_log_append_time())
+            let is_timed = header.attributes.is_log_append_time();
+            match Origin::with(&header, &entry.payload).role {
+                BatchRole::Marker(marker) => marker.number.is_some(),
+                BatchRole::Loss => false,
+                BatchRole::Plain | BatchRole::Data | BatchRole::Unsynced => !is_timed,
+            }
         })
+    }
+
+    /// The coordinator's answer names its transaction, so it is as good on the next leader.
+    fn export_admission(&self, entry: &Entry) -> Bytes {
+        let verified =
+            transaction_of(entry).and_then(|id| self.lock().transactions.last_verified(id));
+        verified.map_or_default(|verified| verified.encode_to_vec().into())
+    }
+
+    fn import_admission(&self, entry: &Entry, admission: &Bytes) {
+        if let Some((id, verified)) = transaction_of(entry).zip(Verified::decode(&**admission).ok())
+        {
+            self.lock().transactions.note_verified(id, verified);
+        }
     }
 
     fn prepare_to_lead(&self, committed: CommittedLog) -> BoxFuture<'static, ()> {
@@ -400,6 +429,39 @@ mod tests {
             let retries = [0, 1, 2].map(|sequence| leader.admit(&entry(sequence, 2)).unwrap());
             assert_eq!(retries, [Some(0), Some(1), None]);
             assert_eq!(leader.lock().epochs.end_of(3, &(0..2)).unwrap().offset, 2);
+        }
+    }
+
+    #[test]
+    fn a_forwarded_batch_opens_its_transaction_unless_the_marker_came_first() {
+        let mut records = sq_protocol::batch::BatchBuilder::new();
+        records.set_producer(7, 0, 0);
+        records.set_transactional();
+        records.push(0, None, Some(b"value"), &[]);
+        let (old, entry) = (state(), Entry::new(records.finish(), 1, 1_000));
+        let verified = Verified {
+            epoch: 0,
+            number: 5,
+            at_ms: 0,
+        };
+        old.lock().transactions.note_verified(7, verified);
+        // The leader stops with the batch in its queue.
+        old.restore(&Bytes::new());
+        assert!(old.admit(&entry).is_err());
+        for (ended, is_admitted) in [(4, true), (5, false)] {
+            let marker = sq_protocol::batch::Marker {
+                producer_id: 7,
+                producer_epoch: 0,
+                is_commit: false,
+                number: Some(ended),
+            };
+            let (new, mut entry) = (state(), entry.clone());
+            let marker = Entry::new(marker.encode_after(0, 0), 1, 1_000);
+            assert!(old.may_forward(&marker) && old.may_forward(&entry));
+            new.apply(&marker);
+            entry.offset = 1;
+            new.import_admission(&entry, &old.export_admission(&entry));
+            assert_eq!(new.admit(&entry).is_ok(), is_admitted);
         }
     }
 

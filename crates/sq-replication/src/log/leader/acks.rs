@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sq_meta::{BrokerId, ReplicaSet};
 
-use super::Seat;
+use super::LeaderCell;
 use crate::context::Context;
 use crate::model::messages::ReplicaError;
 use crate::peer::{Answer, Recipient};
@@ -15,7 +15,7 @@ use crate::progress::Progress;
 /// The token of an append is its end offset.
 pub(super) struct Acks {
     context: Arc<Context>,
-    leader: Arc<Seat>,
+    leader: Arc<LeaderCell>,
     pub(super) state: Mutex<State>,
 }
 
@@ -50,7 +50,7 @@ impl State {
 impl Acks {
     pub(super) fn new(
         context: &Arc<Context>,
-        leader: &Arc<Seat>,
+        leader: &Arc<LeaderCell>,
         replicas: &ReplicaSet,
         synced: u64,
     ) -> Self {
@@ -111,7 +111,7 @@ impl Recipient for Acks {
         if is_news && is_plain {
             self.leader.acknowledge();
         } else if is_news {
-            self.leader.recall.notify_one();
+            self.leader.wake_task.notify_one();
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The leader never waits for a single call. Appends are answered through [`Acks`]. Other calls run
 //! concurrently in its task, and return as a [`Completion`]. After each event it takes a step: it admits
-//! waiting appends and sends new entries. A lone append or its answer does that in passing ([`Seat`]).
+//! waiting appends and sends new entries. A lone append or its answer does that inline ([`LeaderCell`]).
 //! `append.rs` has the append protocol,
 //! `roll.rs` the roll protocol, `caching.rs` write caching, and `planned.rs` the changes that can wait their turn.
 //!
@@ -14,9 +14,9 @@ mod acks;
 mod admission;
 mod append;
 mod caching;
+mod inline;
 mod planned;
 mod roll;
-mod seat;
 mod snapshots;
 
 use std::collections::VecDeque;
@@ -35,9 +35,9 @@ use sq_sim::task::timeout;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use self::acks::Acks;
+pub(super) use self::inline::LeaderCell;
 use self::planned::{Change, Plan};
 pub(super) use self::planned::{Departure, Drained};
-pub(super) use self::seat::Seat;
 use super::api::{AppendError, LogConfig, Role};
 use super::shared::{Acknowledger, Command, Proposal, Shared};
 use crate::context::{BACKLOG_TIMEOUT, Context};
@@ -108,7 +108,7 @@ enum Completion {
 /// What has ended a wait of the task.
 enum Wake {
     Changed,
-    Recalled,
+    Notified,
     Completed(Option<Completion>),
     Timer,
     Commands,
@@ -117,7 +117,7 @@ enum Wake {
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(super) struct Leader {
     log: Arc<Shared>,
-    seat: Arc<Seat>,
+    cell: Arc<LeaderCell>,
     context: Arc<Context>,
     config: LogConfig,
     roll: Roll,
@@ -153,7 +153,7 @@ pub(super) struct Leader {
     is_ending_epoch: bool,
     /// When the last append arrived, and whether that was close behind another.
     appended_at: Duration,
-    is_crowded: bool,
+    has_concurrent_appends: bool,
     /// When the task's timer expires, and when the next tick is due.
     timer_at: Option<Duration>,
     ticking: Option<(Duration, Arc<()>)>,
@@ -162,7 +162,12 @@ pub(super) struct Leader {
 }
 
 impl Leader {
-    pub(super) fn new(log: Arc<Shared>, seat: Arc<Seat>, chain: &Partition, start: Start) -> Self {
+    pub(super) fn new(
+        log: Arc<Shared>,
+        cell: Arc<LeaderCell>,
+        chain: &Partition,
+        start: Start,
+    ) -> Self {
         let (context, config) = (Arc::clone(&log.context), *log.config.lock());
         let retry = RetryPolicy {
             pause: Duration::from_millis(10),
@@ -188,7 +193,7 @@ impl Leader {
                 .is_planted()
                 .then_some(sq_roll::mutants::Guard::SealWhenWhole),
         );
-        let acks = Acks::new(&context, &seat, &location.replicas, start.next);
+        let acks = Acks::new(&context, &cell, &location.replicas, start.next);
         let interval = config.sync_interval_ms(location.replicas.len());
         let cache = interval.map(|_| caching::Cache::default());
         Self {
@@ -220,12 +225,12 @@ impl Leader {
             resigned: false,
             is_ending_epoch: false,
             appended_at: Duration::ZERO,
-            is_crowded: false,
+            has_concurrent_appends: false,
             timer_at: Some(Duration::ZERO),
             ticking: None,
             calls: Vec::new(),
             log,
-            seat,
+            cell,
             context,
             config,
         }
@@ -237,18 +242,18 @@ impl Leader {
         inbox: &mut UnboundedReceiver<Command>,
     ) -> Option<Departure> {
         let (log, clock) = (Arc::clone(&self.log), Arc::clone(&self.context.clock));
-        let seat = Arc::clone(&self.seat);
+        let cell = Arc::clone(&self.cell);
         let mut timer = clock.sleep(Duration::ZERO);
         let (mut commands, mut calls) = (Vec::new(), FuturesUnordered::new());
         self.refresh();
         while !self.is_done() {
             calls.extend(self.calls.drain(..));
             let (has_timer, takes_commands) = (self.timer_at.is_some(), self.transfer.is_none());
-            let mut wait = seat.offer(self, inbox);
+            let mut wait = cell.offer(self, inbox);
             let wake = tokio::select! {
                 biased;
                 () = log.wake.notified() => Wake::Changed,
-                () = seat.recall.notified() => Wake::Recalled,
+                () = cell.wake_task.notified() => Wake::Notified,
                 Some(completion) = calls.next(), if !calls.is_empty() => Wake::Completed(completion),
                 () = admitted(wait.held.as_deref_mut()) => Wake::Completed(None),
                 () = &mut timer, if has_timer => Wake::Timer,
@@ -257,7 +262,7 @@ impl Leader {
             self = wait.end()?;
             match wake {
                 Wake::Changed => self.refresh(),
-                Wake::Recalled => self.take_answers(),
+                Wake::Notified => self.take_answers(),
                 Wake::Completed(completion) => self.complete(completion),
                 Wake::Timer => {
                     (self.timer_at, self.ticking) = (None, None);
@@ -306,7 +311,7 @@ impl Leader {
     fn may_park(&self) -> bool {
         let mut slots = [&self.first_append, &self.plan.slot].into_iter();
         let is_queued = slots.any(|slot| matches!(slot, Slot::Queued(_)));
-        !(self.is_crowded || self.resigned || self.transfer.is_some() || is_queued)
+        !(self.has_concurrent_appends || self.resigned || self.transfer.is_some() || is_queued)
     }
 
     fn now(&self) -> Duration {
@@ -341,7 +346,7 @@ impl Leader {
         match command {
             Command::Append(proposal) => {
                 let last = std::mem::replace(&mut self.appended_at, proposal.arrived);
-                self.is_crowded = proposal.arrived < last + CLOSE_APPENDS;
+                self.has_concurrent_appends = proposal.arrived < last + CLOSE_APPENDS;
                 self.waiting.push_back(proposal);
             }
             Command::StoreSnapshot(reply) => {
@@ -486,7 +491,7 @@ impl Leader {
 
     /// Takes in changed metadata, health and settings.
     fn refresh(&mut self) {
-        self.seat.is_outdated.store(false, SeqCst);
+        self.cell.is_outdated.store(false, SeqCst);
         let (me, health) = (self.context.cluster.id(), self.context.health());
         let Some(chain) = self
             .log

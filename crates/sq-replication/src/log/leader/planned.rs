@@ -181,7 +181,7 @@ impl Leader {
         if brokers.any(|broker| health.of(broker) == Condition::Stopping) {
             pools.request_before_exit(pool, self.log.machine.is_urgent())
         } else if self.only_adds_replicas() {
-            pools.request_light_move(self.log.machine.is_urgent())
+            pools.request_staged_roll(self.log.machine.is_urgent())
         } else {
             Slot::request(pool, self.log.machine.is_urgent())
         }

@@ -420,7 +420,7 @@ impl Leader {
         }
         self.sent = switch.end;
         self.active.location.offsets.end = switch.end;
-        let acks = Acks::new(&self.context, &self.seat, &replicas, switch.end);
+        let acks = Acks::new(&self.context, &self.cell, &replicas, switch.end);
         let cache = self.new_cache(replicas.len());
         let location = Location {
             key: self.key(switch.to),

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
+use bytes::Bytes;
 use sq_sim::{PathPattern, Stop};
 use sq_storage::SegmentIds;
 use sq_storage::journal::RunningJournal;
@@ -9,6 +10,7 @@ use tokio::task::JoinHandle;
 
 use super::*;
 use crate::replica::driver::Driver;
+use crate::replica::file::write::Write;
 
 struct Broker {
     store: Arc<Store>,
@@ -106,6 +108,22 @@ async fn a_busy_replica_needs_no_task_and_still_checks_its_fence() {
         let late = broker.append(1);
         let extent = broker.call(Call::Fence(1)).await.unwrap().extent.unwrap();
         assert_eq!((extent.end, late.await), (7, Err(ReplicaError::Fenced(1))));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_queued_append_does_not_pin_the_buffer_that_it_came_in() {
+    for must_copy in [false, true] {
+        let broker = Broker::start(&disk(1), None).await;
+        let buffer = Bytes::from(vec![0; 10_000]);
+        let append = Append {
+            segment_bytes: 1 << 20,
+            entries: vec![Entry::new(buffer.slice(..300), 1, 0)],
+            ..Append::default()
+        };
+        let write = Write::new(broker.store.clone(), BrokerId(1), key(0), &append).unwrap();
+        write.replica.enqueue(append, must_copy, &mut None).unwrap();
+        assert_eq!(buffer.is_unique(), must_copy);
     }
 }
 

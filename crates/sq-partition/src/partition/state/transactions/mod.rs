@@ -54,10 +54,13 @@ pub(crate) struct AbortedRange {
 }
 
 /// The coordinator's word that a producer's transaction includes this partition.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, prost::Message)]
 pub struct Verified {
-    pub epoch: i16,
+    #[prost(int32, tag = "1")]
+    pub epoch: i32,
+    #[prost(uint32, tag = "2")]
     pub number: u32,
+    #[prost(uint64, tag = "3")]
     pub at_ms: u64,
 }
 
@@ -74,6 +77,8 @@ pub struct Transactions {
     /// Producers with batches in flight, as they will be once those commit.
     staged: BTreeMap<i64, TransactionalProducer>,
     verified: BTreeMap<i64, Verified>,
+    /// Those of the state before this one. They admit nothing here, and only go along with forwarded batches.
+    verified_before: BTreeMap<i64, Verified>,
     expired_at_ms: u64,
 }
 
@@ -111,6 +116,17 @@ impl Transactions {
         }
     }
 
+    /// The coordinator's last answer, for the leader that a batch is forwarded to.
+    pub(crate) fn last_verified(&self, producer_id: i64) -> Option<Verified> {
+        let mut both = [&self.verified, &self.verified_before].into_iter();
+        both.find_map(|all| all.get(&producer_id).copied())
+    }
+
+    /// Keeps the answers for the batches that were queued when the leader stopped.
+    pub(crate) fn take_over_verified(&mut self, before: &mut Self) {
+        self.verified_before = std::mem::take(&mut before.verified);
+    }
+
     fn latest(&self, producer_id: i64) -> TransactionalProducer {
         let known = self.staged.get(&producer_id);
         let known = known.or_else(|| self.producers.get(&producer_id));
@@ -130,7 +146,8 @@ impl Transactions {
         let is_open = known.open.is_some() && known.epoch == stamp.epoch;
         let is_verified = || {
             let verified = self.verified.get(&stamp.producer_id);
-            verified.is_some_and(|v| v.epoch == stamp.epoch && !known.has_ended(v.number))
+            verified
+                .is_some_and(|v| v.epoch == i32::from(stamp.epoch) && !known.has_ended(v.number))
         };
         let error = match origin.role {
             Role::Plain if known.open.is_some() => TransactionError::OutsideTransaction,

@@ -26,7 +26,7 @@ impl Log {
 
     fn verify(&mut self, producer_id: i64, epoch: i16, number: u32) {
         let verified = Verified {
-            epoch,
+            epoch: epoch.into(),
             number,
             at_ms: 0,
         };

@@ -1,4 +1,4 @@
-//! Appends that run their leader in passing.
+//! Appends that run their leader inline.
 
 use super::cluster::{TestCluster, pass};
 use super::*;
@@ -17,13 +17,13 @@ async fn start_busy() -> TestCluster {
 }
 
 #[tokio::test(start_paused = true)]
-async fn appends_keep_their_order_between_the_seat_and_the_inbox() {
+async fn inline_appends_keep_their_order_with_queued_commands() {
     let cases: [(Before, bool); 3] = [
         (|_| {}, true),
         (|log| log.roll(u64::MAX), false),
         (|log| log.reconfigure(log.config()), false),
     ];
-    for (before, is_in_passing) in cases {
+    for (before, is_inline) in cases {
         let test = start_busy().await;
         let (writes, log) = (test.world.node(0).writes(), test.leader().await.1);
         before(log);
@@ -31,7 +31,7 @@ async fn appends_keep_their_order_between_the_seat_and_the_inbox() {
         for _ in 0..4 {
             queued.push(log.append(Entry::new("x".into(), 1, 0), None, ()).await);
             // No other task has run.
-            assert_eq!(writes.is_pending(), is_in_passing);
+            assert_eq!(writes.is_pending(), is_inline);
         }
         for (offset, append) in (2..).zip(queued) {
             assert_eq!(append.committed().await.unwrap(), offset);
@@ -40,7 +40,7 @@ async fn appends_keep_their_order_between_the_seat_and_the_inbox() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_panic_in_passing_stops_the_log_and_not_its_caller() {
+async fn a_panic_in_an_inline_step_stops_the_log_and_not_its_caller() {
     let test = start_busy().await;
     let (_, log) = test.leader().await;
     let queued = log

@@ -1,13 +1,13 @@
-//! Lets an append or an answer run its leader in passing, since waking the log's task costs more than either.
+//! Lets an append or an answer run its leader inline, since waking the log's task costs more than either.
 //!
 //! 1. The **task** parks its leader here while it waits, unless the leader has more to do than to append.
 //! 2. A **caller** that finds it parked takes the same step that the task would. Any other sends a command or a wake-up.
 //! 3. The task takes the leader back for a command, a timer, a call, or when a step has left it something to wait for.
 //!
 //! Rules:
-//! - A step in passing must not overtake a command or a change of settings.
-//!   Checked by `appends_keep_their_order_between_the_seat_and_the_inbox`.
-//! - A caller never waits for the seat. It may hold a lock that the leader needs, or be that leader's own step.
+//! - An inline step must not overtake a command or a change of settings.
+//!   Checked by `inline_appends_keep_their_order_with_queued_commands`.
+//! - A caller never waits for the parked leader. It may hold a lock that the leader needs, or be that leader's own step.
 
 use std::any::Any;
 use std::fmt;
@@ -26,22 +26,22 @@ use crate::log::shared::Command;
 type Parked = Result<Box<Leader>, Box<dyn Any + Send>>;
 
 #[derive(Default)]
-pub(in crate::log) struct Seat {
+pub(in crate::log) struct LeaderCell {
     parked: Mutex<Option<Parked>>,
     has_commands: AtomicBool,
     /// The metadata, health or settings have changed since the leader last took them in.
     pub(in crate::log) is_outdated: AtomicBool,
     /// Has the task look at the answers, and take a step.
-    pub(super) recall: Notify,
+    pub(super) wake_task: Notify,
 }
 
-impl fmt::Debug for Seat {
+impl fmt::Debug for LeaderCell {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Seat")
+        f.write_str("LeaderCell")
     }
 }
 
-impl Seat {
+impl LeaderCell {
     pub(in crate::log) fn submit(&self, command: Command, inbox: &UnboundedSender<Command>) {
         let left = match command {
             Command::Append(_) => self.step(command, Leader::execute),
@@ -57,7 +57,7 @@ impl Seat {
     /// Has the leader act on what its replicas have acknowledged.
     pub(super) fn acknowledge(&self) {
         if self.step((), |leader, ()| leader.take_answers()).is_some() {
-            self.recall.notify_one();
+            self.wake_task.notify_one();
         }
     }
 
@@ -76,12 +76,14 @@ impl Seat {
             leader.step().is_none() && leader.calls.is_empty() && leader.may_park()
         }));
         let stays = stepped.unwrap_or_else(|panic| {
-            parked.as_deref_mut().map(|seat| seat.replace(Err(panic)));
+            parked
+                .as_deref_mut()
+                .map(|parked| parked.replace(Err(panic)));
             false
         });
         drop(parked);
         if !stays {
-            self.recall.notify_one();
+            self.wake_task.notify_one();
         }
         None
     }
@@ -95,20 +97,20 @@ impl Seat {
         self.has_commands.store(false, SeqCst);
         let mut held = Some(leader);
         *self.parked.lock() = held.take_if(|l| l.may_park() && inbox.is_empty()).map(Ok);
-        Wait { seat: self, held }
+        Wait { cell: self, held }
     }
 }
 
 /// One wait of the task. Dropping it drops the leader, which would otherwise keep its own log alive.
 pub(super) struct Wait<'a> {
-    seat: &'a Seat,
+    cell: &'a LeaderCell,
     pub(super) held: Option<Box<Leader>>,
 }
 
 impl Wait<'_> {
     /// Takes the leader back. Passes on the panic of a step, as if the task had taken that.
     pub(super) fn end(mut self) -> Option<Box<Leader>> {
-        let parked = self.seat.parked.lock().take();
+        let parked = self.cell.parked.lock().take();
         let parked = parked.map(|leader| leader.unwrap_or_else(|panic| resume_unwind(panic)));
         parked.or_else(|| self.held.take())
     }
@@ -116,7 +118,7 @@ impl Wait<'_> {
 
 impl Drop for Wait<'_> {
     fn drop(&mut self) {
-        let parked = self.seat.parked.lock().take();
+        let parked = self.cell.parked.lock().take();
         drop(parked);
     }
 }

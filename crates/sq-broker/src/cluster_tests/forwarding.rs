@@ -1,0 +1,367 @@
+//! Transactions and offset commits that reach a broker just after it has handed over.
+
+use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
+use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
+use kafka_protocol::messages::txn_offset_commit_request::{
+    TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
+};
+use kafka_protocol::messages::{
+    AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, EndTxnRequest, InitProducerIdRequest,
+    ListGroupsRequest, OffsetCommitRequest, ProduceRequest, TxnOffsetCommitRequest,
+};
+use sq_coordinator::group::testing::{all_offsets, commit};
+use sq_protocol::ResponseError;
+use sq_protocol::batch::BatchBuilder;
+use sq_sim::{Fault, OpKind, PathPattern};
+
+use super::*;
+use crate::topics::{GROUPS_KIND, TRANSACTIONS_KIND};
+use crate::wire_testing::Client;
+
+const NOT_COORDINATOR: i16 = ResponseError::NotCoordinator.code();
+
+async fn pass_ms(ms: u64) {
+    SystemClock.sleep(Duration::from_millis(ms)).await;
+}
+
+impl Cluster {
+    /// Broker 1 leads `t`, and coordinates every group and transaction.
+    async fn coordinated_by_one() -> Self {
+        let mut cluster = Self {
+            settings: "transaction.log_partitions = 1",
+            ..Self::default()
+        };
+        for id in 1..=3 {
+            cluster.boot(&[id]).await;
+        }
+        let pause = AdminCommand::PauseBalancing { paused: true };
+        cluster.admin::<serde_json::Value>(&pause).await.unwrap();
+        cluster.create(1, 1, &[]).await;
+        for broker in cluster.brokers.values() {
+            broker.coordinator.ensure_log().await;
+            broker.transactions.ensure_log().await;
+            pass(1).await;
+        }
+        for kind in [GROUPS_KIND, TRANSACTIONS_KIND] {
+            cluster.hand_over(Some(kind), 1).await;
+        }
+        pass(5).await;
+        cluster
+    }
+
+    /// Moves a state log, or else `t`.
+    async fn hand_over(&self, kind: Option<&str>, to: u32) {
+        let (broker, timeout) = (&self.brokers[&to], Duration::from_secs(5));
+        let topics = broker.topics.current();
+        let topic = kind.map_or(topics.by_name("t"), |kind| topics.internal(kind));
+        let id = PartitionId {
+            topic: topic.unwrap().record.id,
+            partition: 0,
+        };
+        let replicator = broker.replicator().unwrap();
+        assert!(replicator.transfer(id, BrokerId(to), timeout).await);
+        pass_ms(20).await;
+    }
+
+    /// A connection that stays open when a coordinator moves.
+    async fn shared_client(&self, broker: u32) -> Client {
+        let mut client = Client::connect(&self.brokers[&broker], "test");
+        client.call(0, &ListGroupsRequest::default()).await;
+        client
+    }
+
+    fn slow_down_elections(&self) {
+        for disk in self.disks.values() {
+            let slow = Fault::delay(Duration::from_millis(50)).on(&[OpKind::SyncData]);
+            disk.inject(slow.path(PathPattern::Under("/data/@raft".into())));
+        }
+    }
+
+    async fn offsets(&self, broker: u32) -> Vec<i64> {
+        let coordinator = &self.brokers[&broker].coordinator;
+        let queued = coordinator.submit("g", |groups, cx| all_offsets(groups, cx, "g"));
+        queued.await.response().await.unwrap()
+    }
+
+    /// The first offset of the open transaction in `t`, or else its end.
+    fn stable_offset(&self, leader: u32) -> u64 {
+        let reader = self.partition(leader, 0).try_readable().unwrap();
+        reader.stable_offset(0, u64::MAX)
+    }
+}
+
+fn commit_of(offset: i64) -> OffsetCommitRequest {
+    commit("t", 0, offset).with_group_id(text("g").into())
+}
+
+async fn commit_code(client: &mut Client, offset: i64) -> i16 {
+    client.call(8, &commit_of(offset)).await.topics[0].partitions[0].error_code
+}
+
+/// Each request returns its error code.
+struct Producer {
+    id: i64,
+    epoch: i16,
+    sequence: i32,
+}
+
+impl Producer {
+    async fn init(client: &mut Client) -> Self {
+        let request = InitProducerIdRequest::default()
+            .with_transactional_id(Some(text("p").into()))
+            .with_transaction_timeout_ms(900_000);
+        let response = client.call(4, &request).await;
+        assert_eq!(response.error_code, 0);
+        Self {
+            id: response.producer_id.0,
+            epoch: response.producer_epoch,
+            sequence: 0,
+        }
+    }
+
+    async fn add_partition(&self, client: &mut Client) -> i16 {
+        let topic = AddPartitionsToTxnTopic::default()
+            .with_name(text("t").into())
+            .with_partitions(vec![0]);
+        let request = AddPartitionsToTxnRequest::default()
+            .with_v3_and_below_transactional_id(text("p").into())
+            .with_v3_and_below_producer_id(self.id.into())
+            .with_v3_and_below_producer_epoch(self.epoch)
+            .with_v3_and_below_topics(vec![topic]);
+        let topics = client.call(0, &request).await.results_by_topic_v3_and_below;
+        topics[0].results_by_partition[0].partition_error_code
+    }
+
+    async fn write(&mut self, client: &mut Client, version: i16) -> i16 {
+        let mut batch = BatchBuilder::new();
+        batch.set_producer(self.id, self.epoch, self.sequence);
+        batch.set_transactional();
+        batch.push(0, None, Some(b"value"), &[]);
+        let data = PartitionProduceData::default().with_records(Some(batch.finish()));
+        let topic = TopicProduceData::default()
+            .with_name(text("t").into())
+            .with_partition_data(vec![data]);
+        let request = ProduceRequest::default()
+            .with_acks(-1)
+            .with_transactional_id(Some(text("p").into()))
+            .with_topic_data(vec![topic]);
+        let code =
+            client.call(version, &request).await.responses[0].partition_responses[0].error_code;
+        self.sequence += i32::from(code == 0);
+        code
+    }
+
+    async fn send_offset(&self, client: &mut Client, offset: i64) -> [i16; 2] {
+        let add = AddOffsetsToTxnRequest::default()
+            .with_transactional_id(text("p").into())
+            .with_producer_id(self.id.into())
+            .with_producer_epoch(self.epoch)
+            .with_group_id(text("g").into());
+        let offset = TxnOffsetCommitRequestPartition::default().with_committed_offset(offset);
+        let topic = TxnOffsetCommitRequestTopic::default()
+            .with_name(text("t").into())
+            .with_partitions(vec![offset]);
+        let request = TxnOffsetCommitRequest::default()
+            .with_transactional_id(text("p").into())
+            .with_producer_id(self.id.into())
+            .with_producer_epoch(self.epoch)
+            .with_group_id(text("g").into())
+            .with_topics(vec![topic]);
+        let added = client.call(0, &add).await.error_code;
+        [
+            added,
+            client.call(3, &request).await.topics[0].partitions[0].error_code,
+        ]
+    }
+
+    async fn commit(&mut self, client: &mut Client, version: i16) -> i16 {
+        let request = EndTxnRequest::default()
+            .with_transactional_id(text("p").into())
+            .with_producer_id(self.id.into())
+            .with_producer_epoch(self.epoch)
+            .with_committed(true);
+        let response = client.call(version, &request).await;
+        if version >= 5 {
+            assert_eq!(response.producer_id.0, self.id);
+            (self.epoch, self.sequence) = (response.producer_epoch, 0);
+        }
+        response.error_code
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn transactions_go_on_at_a_broker_that_has_handed_everything_over() {
+    let cluster = Cluster::coordinated_by_one().await;
+    let client = &mut cluster.shared_client(1).await;
+    let mut producer = Producer::init(client).await;
+    assert_eq!(producer.add_partition(client).await, 0);
+    assert_eq!(producer.write(client, 10).await, 0);
+    for (kind, to) in [
+        (None, 2),
+        (Some(TRANSACTIONS_KIND), 3),
+        (Some(GROUPS_KIND), 2),
+    ] {
+        cluster.hand_over(kind, to).await;
+    }
+    for offset in [7, 8] {
+        assert_eq!(producer.add_partition(client).await, 0);
+        assert_eq!(producer.write(client, 10).await, 0);
+        assert_eq!(producer.send_offset(client, offset).await, [0, 0]);
+        assert_eq!(producer.commit(client, 1).await, 0);
+    }
+    // The next transactions have version 2, whose end gives the producer a new epoch.
+    for _ in 0..2 {
+        assert_eq!(producer.write(client, 12).await, 0);
+        assert_eq!(producer.commit(client, 5).await, 0);
+    }
+    pass_ms(100).await;
+    assert_eq!((producer.epoch, cluster.stable_offset(2)), (2, 9));
+    assert_eq!(cluster.offsets(2).await, [8]);
+    // A batch that the coordinator does not know is not forwarded.
+    let invalid = ResponseError::InvalidTxnState.code();
+    assert_eq!(producer.write(client, 10).await, invalid);
+    pass(3).await;
+    assert_eq!(producer.add_partition(client).await, NOT_COORDINATOR);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_first_batch_during_the_election_is_stored() {
+    let cluster = Cluster::coordinated_by_one().await;
+    let client = &mut cluster.shared_client(1).await;
+    let mut producer = Producer::init(client).await;
+    cluster.slow_down_elections();
+    let writing = async {
+        while !cluster.partition(1, 0).is_opening() {
+            pass_ms(1).await;
+        }
+        producer.write(client, 12).await
+    };
+    assert_eq!(tokio::join!(cluster.hand_over(None, 2), writing).1, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_is_verified_while_its_coordinator_moves() {
+    let cluster = Cluster::coordinated_by_one().await;
+    let client = &mut cluster.shared_client(1).await;
+    let mut producer = Producer::init(client).await;
+    cluster.slow_down_elections();
+    let topics = cluster.brokers[&1].topics.current();
+    let log = topics
+        .internal(TRANSACTIONS_KIND)
+        .unwrap()
+        .partition(0)
+        .unwrap();
+    let writing = async {
+        while !log.is_opening() {
+            pass_ms(1).await;
+        }
+        producer.write(client, 12).await
+    };
+    let moving = cluster.hand_over(Some(TRANSACTIONS_KIND), 2);
+    assert_eq!(tokio::join!(moving, writing).1, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_end_does_not_commit_the_next_transaction() {
+    let cluster = Cluster::coordinated_by_one().await;
+    let (old, new) = (
+        &mut cluster.shared_client(1).await,
+        &mut cluster.shared_client(2).await,
+    );
+    let mut producer = Producer::init(old).await;
+    cluster.hand_over(Some(TRANSACTIONS_KIND), 2).await;
+    assert_eq!(producer.add_partition(old).await, 0);
+    assert_eq!(producer.write(old, 10).await, 0);
+    assert_eq!(producer.commit(new, 1).await, 0);
+    assert_eq!(producer.add_partition(new).await, 0);
+    assert_eq!(producer.write(old, 10).await, 0);
+    assert_eq!(producer.commit(old, 1).await, NOT_COORDINATOR);
+    pass(1).await;
+    assert_eq!(cluster.stable_offset(1), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn pipelined_commits_pass_a_handover_in_order() {
+    let cluster = Cluster::coordinated_by_one().await;
+    let client = &mut cluster.shared_client(1).await;
+    cluster.slow_down_elections();
+    let topic_id = cluster.brokers[&1]
+        .topics
+        .current()
+        .by_name("t")
+        .unwrap()
+        .record
+        .id
+        .uuid();
+    // With a retention time, with names, and with ids.
+    let versions = || (0..90).zip([2, 8, 10].into_iter().cycle());
+    let committing = async {
+        for (offset, version) in versions() {
+            let mut request = commit_of(offset).with_retention_time_ms(86_400_000);
+            request.topics[0].topic_id = topic_id;
+            client.send(version, &request).await;
+            pass_ms(5).await;
+        }
+    };
+    tokio::join!(cluster.hand_over(Some(GROUPS_KIND), 2), committing);
+    for (offset, version) in versions() {
+        let response = client.receive::<OffsetCommitRequest>(version).await;
+        assert_eq!(response.topics[0].partitions[0].error_code, 0, "{offset}");
+    }
+    assert_eq!(cluster.offsets(2).await, [89]);
+    // Only the broker that has just coordinated the group forwards.
+    let other = &mut cluster.shared_client(3).await;
+    assert_eq!(commit_code(other, 0).await, NOT_COORDINATOR);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_connections_of_a_coordinator_close_when_it_moves() {
+    let cluster = Cluster::coordinated_by_one().await;
+    let connect = || Client::connect(&cluster.brokers[&1], "test");
+    let (mut consumer, mut link, mut shared) = (connect(), connect(), connect());
+    let mut producer = Producer::init(&mut link).await;
+    assert_eq!(commit_code(&mut consumer, 1).await, 0);
+    assert_eq!(producer.add_partition(&mut link).await, 0);
+    assert_eq!(producer.add_partition(&mut shared).await, 0);
+    assert_eq!(producer.write(&mut shared, 10).await, 0);
+    pass_ms(20).await;
+
+    cluster.hand_over(Some(TRANSACTIONS_KIND), 2).await;
+    // A client that has just found its coordinator would not look again at once.
+    pass_ms(500).await;
+    assert!(!link.is_closed());
+    pass_ms(500).await;
+    let closed = [&mut consumer, &mut link, &mut shared].map(Client::is_closed);
+    assert_eq!(closed, [false, true, false]);
+    cluster.hand_over(Some(GROUPS_KIND), 2).await;
+    // Another broker might still name this one.
+    assert!(!consumer.is_closed());
+    pass_ms(100).await;
+    let (mut again, mut link) = (connect(), connect());
+    assert_eq!(commit_code(&mut again, 2).await, 0);
+    assert_eq!(producer.commit(&mut link, 1).await, 0);
+    pass_ms(20).await;
+    let closed = [&mut consumer, &mut again, &mut link].map(Client::is_closed);
+    assert_eq!(closed, [true, true, false]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stopping_broker_forwards_until_librdkafka_has_looked_for_its_coordinator() {
+    let cluster = Cluster::coordinated_by_one().await;
+    let mut link = Client::connect(&cluster.brokers[&1], "test");
+    let mut producer = Producer::init(&mut link).await;
+    assert_eq!(producer.add_partition(&mut link).await, 0);
+    pass_ms(20).await;
+    let closing = async {
+        while !link.is_closed() {
+            pass_ms(1).await;
+        }
+        SystemClock.now()
+    };
+    let ((), closed_at) = tokio::join!(cluster.brokers[&1].hand_over(), closing);
+    assert!(SystemClock.now() - closed_at > Duration::from_millis(600));
+    // A stop can take much longer than a move.
+    pass(5).await;
+    let client = &mut cluster.shared_client(1).await;
+    assert_eq!(producer.commit(client, 1).await, 0);
+}

@@ -1,0 +1,196 @@
+//! The peer call that carries a client's request to its new coordinator.
+
+use bytes::{Bytes, BytesMut};
+use kafka_protocol::messages as kafka;
+use kafka_protocol::protocol::{Decodable, Encodable, StrBytes};
+use prost::{Message, Oneof};
+use sq_meta::Feature;
+use sq_protocol::table::{AnyRequest as R, AnyResponse as A};
+use sq_protocol::txn_commit::{TxnOffsetCommitRequest, TxnOffsetCommitResponse};
+use sq_replication::peer::Lane;
+use sq_replication::{Codec, Service};
+use uuid::Uuid;
+
+pub(super) static SERVICE: Service<Call, Outcome> = Service {
+    tag: 72,
+    lane: Lane::Control,
+    feature: Some(Feature::ForwardedRequests),
+    request: Codec::PROTOBUF,
+    response: Codec::DELIMITED,
+};
+
+/// The versions of Kafka's encodings in a [`Body`], whatever the client's version.
+const COMMIT_VERSION: i16 = 9;
+const TRANSACTION_VERSION: i16 = 3;
+
+/// A request that the old coordinator has authorized.
+#[derive(Clone, Message)]
+pub(crate) struct Call {
+    /// Of the new coordinator.
+    #[prost(int32, tag = "1")]
+    pub(super) epoch: i32,
+    #[prost(uint64, tag = "2")]
+    pub(super) number: u64,
+    #[prost(int32, tag = "3")]
+    pub(super) version: i32,
+    #[prost(string, tag = "4")]
+    pub(super) user_name: String,
+    #[prost(string, tag = "5")]
+    pub(super) client_id: String,
+    #[prost(bool, tag = "6")]
+    pub(super) continues_commits: bool,
+    #[prost(oneof = "Body", tags = "7, 8, 9, 10")]
+    pub(super) body: Option<Body>,
+}
+
+#[derive(Clone, Oneof)]
+pub(super) enum Body {
+    #[prost(bytes, tag = "7")]
+    AddPartitions(Bytes),
+    #[prost(bytes, tag = "8")]
+    AddOffsets(Bytes),
+    #[prost(bytes, tag = "9")]
+    End(Bytes),
+    #[prost(message, tag = "10")]
+    Commit(Commit),
+}
+
+/// No version of Kafka's request has both the names that were authorized and the ids.
+#[derive(Clone, Message)]
+pub(super) struct Commit {
+    #[prost(bytes = "bytes", tag = "1")]
+    request: Bytes,
+    #[prost(bytes = "vec", repeated, tag = "2")]
+    topic_ids: Vec<Vec<u8>>,
+    #[prost(string, optional, tag = "3")]
+    transactional_id: Option<String>,
+    #[prost(int64, tag = "4")]
+    producer_id: i64,
+    #[prost(int32, tag = "5")]
+    producer_epoch: i32,
+}
+
+/// What a response has besides the names of its request.
+#[derive(Clone, Message)]
+pub(crate) struct Outcome {
+    #[prost(sint32, repeated, tag = "1")]
+    error_codes: Vec<i32>,
+    #[prost(int64, tag = "2")]
+    producer_id: i64,
+    #[prost(int32, tag = "3")]
+    producer_epoch: i32,
+}
+
+fn encode(request: &impl Encodable, version: i16) -> Option<Bytes> {
+    let mut out = BytesMut::new();
+    request.encode(&mut out, version).ok()?;
+    Some(out.freeze())
+}
+
+fn decode<T: Decodable>(mut bytes: Bytes) -> Option<T> {
+    T::decode(&mut bytes, TRANSACTION_VERSION).ok()
+}
+
+impl Commit {
+    fn new(request: &kafka::OffsetCommitRequest) -> Option<Self> {
+        let ids = request.topics.iter().map(|topic| topic.topic_id.into());
+        Some(Self {
+            request: encode(request, COMMIT_VERSION)?,
+            topic_ids: ids.collect(),
+            ..Self::default()
+        })
+    }
+
+    fn into_request(mut self) -> Option<R> {
+        let mut commit =
+            kafka::OffsetCommitRequest::decode(&mut self.request, COMMIT_VERSION).ok()?;
+        for (topic, id) in commit.topics.iter_mut().zip(&self.topic_ids) {
+            topic.topic_id = Uuid::from_slice(id).ok()?;
+        }
+        Some(match self.transactional_id {
+            None => R::OffsetCommit(commit),
+            Some(id) => R::TxnOffsetCommit(TxnOffsetCommitRequest {
+                transactional_id: StrBytes::from_string(id),
+                producer_id: self.producer_id,
+                producer_epoch: self.producer_epoch.try_into().ok()?,
+                commit,
+            }),
+        })
+    }
+}
+
+impl Body {
+    pub(super) fn new(request: &R) -> Option<Self> {
+        Some(match request {
+            R::AddPartitionsToTxn(r) => Self::AddPartitions(encode(r, TRANSACTION_VERSION)?),
+            R::AddOffsetsToTxn(r) => Self::AddOffsets(encode(r, TRANSACTION_VERSION)?),
+            R::EndTxn(r) => Self::End(encode(r, TRANSACTION_VERSION)?),
+            R::OffsetCommit(r) => Self::Commit(Commit::new(r)?),
+            R::TxnOffsetCommit(r) => Self::Commit(Commit {
+                transactional_id: Some(r.transactional_id.to_string()),
+                producer_id: r.producer_id,
+                producer_epoch: r.producer_epoch.into(),
+                ..Commit::new(&r.commit)?
+            }),
+            _ => return None,
+        })
+    }
+
+    pub(super) fn into_request(self) -> Option<R> {
+        match self {
+            Self::AddPartitions(bytes) => decode(bytes).map(R::AddPartitionsToTxn),
+            Self::AddOffsets(bytes) => decode(bytes).map(R::AddOffsetsToTxn),
+            Self::End(bytes) => decode(bytes).map(R::EndTxn),
+            Self::Commit(commit) => commit.into_request(),
+        }
+    }
+}
+
+/// In the order of the request.
+pub(super) fn error_codes(response: &mut A) -> Vec<&mut i16> {
+    match response {
+        A::AddPartitionsToTxn(r) => (r.results_by_topic_v3_and_below.iter_mut())
+            .flat_map(|topic| &mut topic.results_by_partition)
+            .map(|partition| &mut partition.partition_error_code)
+            .collect(),
+        A::AddOffsetsToTxn(r) => vec![&mut r.error_code],
+        A::EndTxn(r) => vec![&mut r.error_code],
+        A::OffsetCommit(r) | A::TxnOffsetCommit(TxnOffsetCommitResponse(r)) => {
+            (r.topics.iter_mut())
+                .flat_map(|topic| &mut topic.partitions)
+                .map(|partition| &mut partition.error_code)
+                .collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+impl Outcome {
+    pub(super) fn of(mut response: A) -> Self {
+        let (producer_id, producer_epoch) = match &response {
+            A::EndTxn(end) => (end.producer_id.0, end.producer_epoch.into()),
+            _ => (0, 0),
+        };
+        let codes = error_codes(&mut response).into_iter();
+        Self {
+            error_codes: codes.map(|code| (*code).into()).collect(),
+            producer_id,
+            producer_epoch,
+        }
+    }
+
+    /// Replaces the old coordinator's refusal. Leaves it if the outcome is for other partitions.
+    pub(super) fn fill(self, refusal: &mut A) -> Option<()> {
+        let codes = self.error_codes.into_iter().map(i16::try_from);
+        let codes = codes.collect::<Result<Vec<_>, _>>().ok()?;
+        let epoch = self.producer_epoch.try_into().ok()?;
+        let places = Some(error_codes(refusal)).filter(|all| all.len() == codes.len())?;
+        for (place, code) in places.into_iter().zip(codes) {
+            *place = code;
+        }
+        if let A::EndTxn(end) = refusal {
+            (end.producer_id, end.producer_epoch) = (self.producer_id.into(), epoch);
+        }
+        Some(())
+    }
+}
