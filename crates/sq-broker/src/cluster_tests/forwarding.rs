@@ -309,6 +309,10 @@ async fn pipelined_commits_pass_a_handover_in_order() {
         assert_eq!(response.topics[0].partitions[0].error_code, 0, "{offset}");
     }
     assert_eq!(cluster.offsets(2).await, [89]);
+    let mut large = commit_of(90);
+    large.topics[0].partitions = vec![large.topics[0].partitions[0].clone(); 5_000];
+    let refused = &client.call(8, &large).await.topics[0].partitions[0];
+    assert_eq!(refused.error_code, NOT_COORDINATOR);
     // Only the broker that has just coordinated the group forwards.
     let other = &mut cluster.shared_client(3).await;
     assert_eq!(commit_code(other, 0).await, NOT_COORDINATOR);

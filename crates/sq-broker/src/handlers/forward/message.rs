@@ -23,6 +23,9 @@ pub(super) static SERVICE: Service<Call, Outcome> = Service {
 const COMMIT_VERSION: i16 = 9;
 const TRANSACTION_VERSION: i16 = 3;
 
+/// A larger request is not forwarded, because no budget counts its copy.
+const MAX_REQUEST_BYTES: usize = 64 << 10;
+
 /// A request that the old coordinator has authorized.
 #[derive(Clone, Message)]
 pub(crate) struct Call {
@@ -82,7 +85,8 @@ pub(crate) struct Outcome {
 }
 
 fn encode(request: &impl Encodable, version: i16) -> Option<Bytes> {
-    let mut out = BytesMut::new();
+    let size = request.compute_size(version).ok()?;
+    let mut out = (size <= MAX_REQUEST_BYTES).then(|| BytesMut::with_capacity(size))?;
     request.encode(&mut out, version).ok()?;
     Some(out.freeze())
 }
