@@ -45,6 +45,7 @@ use crate::cluster::membership::{Membership, first_level};
 use crate::cluster::producer_ids::ProducerIds;
 use crate::cluster::sockets::PeerNetwork;
 use crate::compaction::{self, CompactionStatus};
+use crate::coordinator::forwarding::Forwarding;
 use crate::coordinator::{GroupCoordinator, TransactionCoordinator};
 use crate::dynamic::DynamicSettings;
 use crate::lag::{Fetchers, LagMonitor};
@@ -117,7 +118,7 @@ pub struct Broker {
     pub(crate) coordinator: Arc<GroupCoordinator>,
     pub(crate) lag: Arc<LagMonitor>,
     pub(crate) transactions: Arc<TransactionCoordinator>,
-    pub(crate) forwarding: crate::handlers::forward::Forwarding,
+    pub(crate) forwarding: Forwarding,
     pub(crate) compaction: Arc<CompactionStatus>,
     /// `None` without a bucket.
     pub(crate) tiering: Option<Arc<Tiering>>,
@@ -283,8 +284,8 @@ impl Broker {
         let (fetch_memory, coverage) = (Budget::new(limits.fetch_memory_bytes), Arc::default());
         security.add_acceptors(peer_tls);
         let fetchers = Fetchers::new(settings.fetch_session_bytes / 2);
-        let broker = Arc::new(Self {
-            forwarding: crate::handlers::forward::Forwarding::default(),
+        Ok(Arc::new(Self {
+            forwarding: Forwarding::default(),
             lag: LagMonitor::start(&topics, &coordinator, fetchers, &clock, tasks),
             shares: Shares::start(&topics, &coordinator, &clock, &decoding, &fetch_memory),
             mirrors,
@@ -324,9 +325,7 @@ impl Broker {
             #[cfg(test)]
             _panics: panics,
             settings,
-        });
-        broker.serve_forwarded();
-        Ok(broker)
+        }))
     }
 
     /// The cluster that this broker belongs to; `None` if it is standalone.
@@ -342,6 +341,18 @@ impl Broker {
     /// The replication service; `None` if the broker is standalone.
     pub fn replicator(&self) -> Option<&Arc<sq_replication::Replicator>> {
         self.meta.replicator()
+    }
+
+    /// Hands this broker's vote, partitions and coordinators to others. Keep serving clients until this returns.
+    pub async fn hand_over(&self) {
+        let Some(replicator) = self.replicator() else {
+            return;
+        };
+        replicator.hand_over().await;
+        if let Some(until) = self.forwarding.expected_until() {
+            let left = until.saturating_duration_since(self.clock.now());
+            self.clock.sleep(left).await;
+        }
     }
 
     /// Whether the broker has been without a controller for so long that clients should leave.

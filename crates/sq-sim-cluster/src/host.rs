@@ -353,6 +353,7 @@ impl Host {
                 });
             }
         };
+        sq_broker::server::serve_forwarded(&broker);
         let hand_over = async {
             let Some(replicator) = broker.replicator() else {
                 return self.sigterm.notified().await;

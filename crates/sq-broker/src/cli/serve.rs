@@ -217,6 +217,7 @@ impl ServeArgs {
         follow_settings(&broker.topics.dynamic, &broker.clock, descriptors, &budget);
         greet(&server, &advertised, &broker.settings);
         if let Some(replicator) = broker.replicator() {
+            crate::server::serve_forwarded(&broker);
             cluster_flags::greet(replicator.cluster());
             if let Err(error) = replicator.cluster().watch_for_freezes() {
                 tracing::warn!(%error, "cannot start the thread that detects freezes of this process");

@@ -135,7 +135,9 @@ impl Cluster {
                         ..env
                     },
                 );
-                (id, started.await.unwrap())
+                let broker = started.await.unwrap();
+                crate::server::serve_forwarded(&broker);
+                (id, broker)
             });
         }
         self.brokers

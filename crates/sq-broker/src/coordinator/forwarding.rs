@@ -13,6 +13,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use sq_sim::Instant;
@@ -26,6 +27,33 @@ const ACCEPT_FOR: Duration = Duration::from_mins(1);
 const MAX_CLIENTS: usize = 16_384;
 /// The number of a request that its client sent to the new coordinator itself.
 const DIRECT: u64 = u64::MAX;
+/// librdkafka looks for its transaction coordinator 500 ms after it has lost the connection.
+const LOOKUP_DELAY: Duration = Duration::from_millis(700);
+
+/// What the connections of an old coordinator share.
+#[derive(Debug, Default)]
+pub(crate) struct Forwarding {
+    last_number: AtomicU64,
+    expected_until: parking_lot::Mutex<Option<Instant>>,
+}
+
+impl Forwarding {
+    /// The number of a request that has just arrived.
+    pub(crate) fn next_number(&self) -> u64 {
+        self.last_number.fetch_add(1, Relaxed) + 1
+    }
+
+    /// Notes that a transactional producer's connection closes then, because its coordinator has moved.
+    pub(crate) fn expect_producer(&self, closes_at: Instant) {
+        let mut until = self.expected_until.lock();
+        *until = Some(closes_at + LOOKUP_DELAY).max(*until);
+    }
+
+    /// Until when such producers may still come here.
+    pub(crate) fn expected_until(&self) -> Option<Instant> {
+        *self.expected_until.lock()
+    }
+}
 
 /// Where a shard is served, as this broker sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

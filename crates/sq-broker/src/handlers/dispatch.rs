@@ -51,9 +51,13 @@ pub(crate) async fn dispatch(
 ) -> Started {
     let forwardable = Forwardable::new(&broker, &context, &request).await;
     let started = run_here(broker, context, request, caller, turn, stop).await;
-    match forwardable {
-        Some(request) => request.follow(started),
-        None => started,
+    match (forwardable, started) {
+        (Some(request), Started::Deferred(answering)) => Started::Deferred(Box::pin(async move {
+            let (mut response, memory) = answering.await;
+            request.finish(&mut response).await;
+            (response, memory)
+        })),
+        (_, started) => started,
     }
 }
 

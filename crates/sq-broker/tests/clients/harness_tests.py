@@ -37,6 +37,7 @@ NOT_QUEUED = {
     "lag_speed",
     "mirror_speed",
     "quotas_and_racks_speed",
+    "restart_speed",
     "binary",
     "image",
 }

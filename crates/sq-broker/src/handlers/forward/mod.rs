@@ -5,23 +5,20 @@ mod message;
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use kafka_protocol::protocol::StrBytes;
-use parking_lot::Mutex;
 use sq_meta::BrokerId;
 use sq_protocol::ResponseError::{CoordinatorNotAvailable, NotCoordinator};
 use sq_protocol::table::{AnyRequest as R, AnyResponse};
 use sq_security::{Principal, Session};
-use sq_sim::Instant;
 use sq_sim::task::timeout;
 use sq_util::budget::MemoryPermit;
 use tokio::sync::watch;
 
 use self::message::{Body, Call, Outcome, SERVICE, error_codes};
 use super::transaction::{self, offsets};
-use super::{RequestContext, Started, group};
+use super::{RequestContext, group};
 use crate::broker::Broker;
 use crate::coordinator::ShardPlace;
 use crate::coordinator::forwarding::{Location, Move};
@@ -30,46 +27,14 @@ use crate::coordinator::forwarding::{Location, Move};
 const ELECTION_WAIT: Duration = Duration::from_secs(1);
 /// Longer than a new coordinator makes a request wait for its load or for the markers of the last transaction.
 const CALL_TIMEOUT: Duration = Duration::from_millis(2500);
-/// librdkafka looks for its transaction coordinator 500 ms after it has lost the connection.
-const LOOKUP_DELAY: Duration = Duration::from_millis(700);
 
-/// What a broker's connections share.
-#[derive(Debug, Default)]
-pub(crate) struct Forwarding {
-    /// The number of the last request.
-    last_number: AtomicU64,
-    /// Until when producers that were told to look for their coordinator may still come here.
-    expected_until: Mutex<Option<Instant>>,
-}
-
-impl Forwarding {
-    /// Notes that a transactional producer's connection closes then, because its coordinator has moved.
-    pub(crate) fn expect_producer(&self, closes_at: Instant) {
-        let mut until = self.expected_until.lock();
-        *until = Some(closes_at + LOOKUP_DELAY).max(*until);
-    }
-}
-
-impl Broker {
-    /// Hands this broker's vote, partitions and coordinators to others. Keep serving clients until this returns.
-    pub async fn hand_over(&self) {
-        let Some(replicator) = self.replicator() else {
-            return;
-        };
-        replicator.hand_over().await;
-        let until = *self.forwarding.expected_until.lock();
-        if let Some(until) = until {
-            let left = until.saturating_duration_since(self.clock.now());
-            self.clock.sleep(left).await;
-        }
-    }
-
-    /// Answers the requests that other brokers forward.
-    pub(crate) fn serve_forwarded(self: &Arc<Self>) {
-        if let Some(replicator) = self.replicator() {
-            let services = replicator.services();
-            services.serve(&SERVICE, self, |this, _, call| Box::pin(answer(this, call)));
-        }
+/// Answers the requests that other brokers forward, until the broker is dropped. Call it once.
+pub fn serve_forwarded(broker: &Arc<Broker>) {
+    if let Some(replicator) = broker.replicator() {
+        let services = replicator.services();
+        services.serve(&SERVICE, broker, |broker, _, call| {
+            Box::pin(answer(broker, call))
+        });
     }
 }
 
@@ -113,10 +78,9 @@ impl Forwardable {
         }
         let location = place.location();
         let arrived_at = Some(*location.borrow()).filter(|at| *at != Location::Elsewhere)?;
-        let numbers = &broker.forwarding.last_number;
         let call = Call {
             epoch: 0,
-            number: numbers.fetch_add(1, Relaxed) + 1,
+            number: broker.forwarding.next_number(),
             version: context.version.into(),
             user_name: context.user().name().to_owned(),
             client_id: context.client_id.to_string(),
@@ -131,20 +95,13 @@ impl Forwardable {
         }))
     }
 
-    /// A connection awaits these responses one by one, so its requests are forwarded in order.
-    pub(super) fn follow(self: Box<Self>, started: Started) -> Started {
-        let Started::Deferred(answering) = started else {
-            return started;
-        };
-        Started::Deferred(Box::pin(async move {
-            let (mut response, memory) = answering.await;
-            let refusals = [NotCoordinator.code(), CoordinatorNotAvailable.code()];
-            let mut codes = error_codes(&mut response).into_iter();
-            if codes.any(|code| refusals.contains(code)) {
-                Box::pin(self.forward(&mut response)).await;
-            }
-            (response, memory)
-        }))
+    /// Replaces a refusal with the new coordinator's answer. A connection awaits its responses one by one, which keeps their order.
+    pub(super) async fn finish(self: Box<Self>, response: &mut AnyResponse) {
+        let refusals = [NotCoordinator.code(), CoordinatorNotAvailable.code()];
+        let mut codes = error_codes(response).into_iter();
+        if codes.any(|code| refusals.contains(code)) {
+            Box::pin(self.forward(response)).await;
+        }
     }
 
     async fn forward(mut self: Box<Self>, refusal: &mut AnyResponse) -> Option<()> {
