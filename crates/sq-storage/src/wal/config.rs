@@ -96,8 +96,8 @@ pub struct WalConfig {
     /// The budget for zero-filled bytes.
     pub zeroing: Zeroing,
     /// The bytes between recovery points, which roughly bounds what recovery scans. 0 and `u64::MAX`
-    /// disable writing them; existing ones are still used. Closing writes one if more than 1 MiB would
-    /// remain to scan.
+    /// disable writing them; existing ones are still used. If more than 1 MiB would remain to scan, closing
+    /// writes one too, and so do appends once the last one is a minute old.
     ///
     /// A [`RecoveryVisitor`](super::RecoveryVisitor) resumes at a recovery point only if the log has a
     /// [snapshot source](super::WalWriter::set_snapshot_source).

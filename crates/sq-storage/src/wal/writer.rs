@@ -104,8 +104,10 @@ pub struct WalWriter<F: FileSystem> {
     has_jobs: bool,
     /// Seal jobs deferred until acknowledged, unsynced records are rewritten to a new segment.
     deferred_jobs: Vec<MaintenanceJob>,
-    /// The next recovery point is due once the active segment is durable up to this position.
-    point_due: u64,
+    /// The position and time of the active segment's last recovery point, or of its first frame.
+    last_point: (u64, Instant),
+    /// No recovery point is due before this position.
+    next_point_check: u64,
     next_ordinal: u32,
     poisoned_in_a_row: u32,
     /// When the log was opened, by the monotonic and the wall clock.

@@ -110,6 +110,36 @@ fn a_recovery_point_verifies_large_frames_without_loading_them() {
 }
 
 #[test]
+fn a_slow_log_gets_a_recovery_point_for_each_minute_and_mebibyte() {
+    block_on(async {
+        // The seconds and KiB of each of 30 appends, and the records before the last point.
+        for (seconds, kib, expected) in [
+            (0, 256, None),
+            (4, 256, Some(16)),
+            (100, 256, Some(28)),
+            (100, 16, None),
+        ] {
+            let mut machine = Machine::new(1).with_segment_bytes(1 << 30);
+            machine.config.max_frame_bytes = 1 << 20;
+            let (mut log, mut oracle) = (machine.open().await, Oracle::default());
+            for n in 0..30 {
+                oracle
+                    .append_at(&mut log, vec![7; kib << 10], n)
+                    .await
+                    .unwrap();
+                machine.clock.advance(Duration::from_secs(seconds));
+            }
+            drop(log);
+            machine.fs.process_crash();
+            let log = machine.open().await;
+            let point = resumed(log.recovery_report()).map(|point| point.offset);
+            assert_eq!(point, expected, "{seconds} s, {kib} KiB");
+            oracle.verify(&log.reader()).await;
+        }
+    });
+}
+
+#[test]
 fn recovery_scans_only_data_after_the_recovery_point() {
     // Without a recovery point, recovery reads the whole active segment, up to a GiB.
     block_on(async {

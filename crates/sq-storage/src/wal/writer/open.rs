@@ -111,6 +111,7 @@ impl<F: FileSystem> WalWriter<F> {
             segment_position: 0,
             segment_opened_at: clock.now(),
             opened_at: clock.now(),
+            last_point: (0, clock.now()),
             opened_ms: clock.wall_ms(),
             appended_before_ms,
             background_fs: Arc::clone(&fs),
@@ -139,7 +140,7 @@ impl<F: FileSystem> WalWriter<F> {
             leftover_bases: recovered.leftover_bases,
             has_jobs: false,
             deferred_jobs: Vec::new(),
-            point_due: u64::MAX,
+            next_point_check: u64::MAX,
             next_ordinal: recovered.next_ordinal,
             poisoned_in_a_row: 0,
             deletes: Arc::clone(recovered.manifest.deletes()),
@@ -190,7 +191,7 @@ impl<F: FileSystem> WalWriter<F> {
         self.segment_position = active.segment.extent().bytes;
         self.segment_age_when_opened = active.age;
         self.recorded_commit = active.recorded_commit;
-        self.point_due = self.next_point(active.read_from);
+        self.set_last_point(active.read_from);
         let idle = Duration::from_millis(self.opened_ms.saturating_sub(self.appended_before_ms));
         self.backlog.space().resume(
             active.segment.id,

@@ -1,5 +1,7 @@
 //! Schedules recovery points and captures their state snapshots.
 
+use std::time::Duration;
+
 use sq_sim::FileSystem;
 
 use super::WalWriter;
@@ -7,17 +9,29 @@ use crate::wal::format::snapshot::{MAX_CONTENT_BYTES, StateSnapshot};
 use crate::wal::maintenance::MaintenanceJob;
 use crate::wal::state::recovery_points::Reached;
 
-/// A close writes a recovery point only if recovery would otherwise scan at least this many bytes, about one read. For
-/// less, the extra files save nothing.
+/// A recovery point by age, or at a close, must spare recovery at least this many bytes, about one read. For less, the
+/// extra files save nothing.
 const MAX_LEFT_BYTES: u64 = 1 << 20;
+/// Many slow logs would otherwise each leave up to `recovery_point_bytes` to scan.
+const MAX_POINT_AGE: Duration = Duration::from_mins(1);
 
 impl<F: FileSystem> WalWriter<F> {
-    /// Where the next recovery point is due. `position` is that of the last one, or of the first frame.
-    pub(super) fn next_point(&self, position: u64) -> u64 {
-        match self.config.recovery_point_bytes {
-            0 => u64::MAX,
-            bytes => position.saturating_add(bytes),
-        }
+    /// Counts toward the next recovery point from `position`, which is that of the last one or of the first frame.
+    pub(super) fn set_last_point(&mut self, position: u64) {
+        self.last_point = (position, self.clock.now());
+        self.schedule_point_check(position);
+    }
+
+    /// The age is checked only every [`MAX_LEFT_BYTES`], so that appends read no clock for it.
+    fn schedule_point_check(&mut self, position: u64) {
+        self.next_point_check = match self.config.recovery_point_bytes {
+            0 | u64::MAX => u64::MAX,
+            bytes => (self.last_point.0.saturating_add(bytes)).min(position + MAX_LEFT_BYTES),
+        };
+    }
+
+    fn bytes_since_point(&self) -> u64 {
+        self.segment_position.saturating_sub(self.last_point.0)
     }
 
     /// Queues a recovery point if one is due, all appends are durable, and the snapshot source has caught up. Call it
@@ -32,16 +46,21 @@ impl<F: FileSystem> WalWriter<F> {
         {
             self.request_point(point);
         }
-        if self.segment_position >= self.point_due {
+        if self.segment_position < self.next_point_check {
+            return;
+        }
+        let is_old = self.clock.now() >= self.last_point.1 + MAX_POINT_AGE;
+        if is_old || self.bytes_since_point() >= self.config.recovery_point_bytes {
             self.leave_point();
+        } else {
+            self.schedule_point_check(self.segment_position);
         }
     }
 
     /// Like `reach_point`, with the lower threshold that applies at a close.
     pub(super) fn reach_last_point(&mut self) {
-        let spared = self.config.recovery_point_bytes;
-        let spared = spared.saturating_sub(MAX_LEFT_BYTES);
-        if self.point_due < u64::MAX && self.segment_position >= self.point_due - spared {
+        let least = self.config.recovery_point_bytes.min(MAX_LEFT_BYTES);
+        if self.next_point_check < u64::MAX && self.bytes_since_point() >= least {
             self.leave_point();
         }
     }
@@ -66,7 +85,7 @@ impl<F: FileSystem> WalWriter<F> {
             (None, _) => {}
         }
         self.has_jobs = true;
-        self.point_due = self.next_point(extent.bytes);
+        self.set_last_point(extent.bytes);
     }
 
     /// The point must be durable. It replaces one that is still queued.
