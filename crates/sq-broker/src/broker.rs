@@ -446,7 +446,7 @@ pub(crate) fn open_bucket(
 ) -> Result<Option<Arc<dyn Bucket>>, StartError> {
     let dir = settings.data_dir.clone();
     let disk = fs.map(|fs| sq_remote::DataDisk { fs, dir });
-    sq_remote::open_beside(&settings.remote, Patience::Short, disk).map_err(|error| {
+    sq_remote::open(&settings.remote, Patience::Short, disk).map_err(|error| {
         let (path, error) = ("remote.url".into(), io::Error::other(error));
         OpenError::Io { path, error }.into()
     })

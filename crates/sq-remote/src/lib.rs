@@ -27,4 +27,4 @@ pub use manifest::Manifest;
 pub use memory::{Faults, MemoryBucket, Policy};
 pub use read::ReadBack;
 pub use remote::{Counters, ObjectUpload, Remote};
-pub use store::{DataDisk, Patience, open, open_beside};
+pub use store::{DataDisk, Patience, open};

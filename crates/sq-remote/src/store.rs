@@ -42,16 +42,9 @@ pub enum Patience {
     Long,
 }
 
-/// Prepares access to the configured bucket, without a request. `None` if there is none.
+/// Prepares access to the configured bucket, without a request. `None` if there is none. A broker names its `disk`, which a
+/// directory may share.
 pub fn open(
-    settings: &RemoteSettings,
-    patience: Patience,
-) -> Result<Option<Arc<dyn Bucket>>, Error> {
-    open_beside(settings, patience, None)
-}
-
-/// Like [`open`], for a broker whose data may share a disk with the bucket.
-pub fn open_beside(
     settings: &RemoteSettings,
     patience: Patience,
     disk: Option<DataDisk>,

@@ -324,7 +324,7 @@ async fn a_long_check_outlasts_a_short_outage_and_reports_a_long_one() {
 async fn a_directory_is_a_bucket() {
     let (dir, mut settings) = (tempfile::tempdir().unwrap(), RemoteSettings::default());
     settings.url = Some(BucketUrl::Directory(dir.path().join("new bucket")));
-    let bucket = open(&settings, Patience::Short).unwrap().unwrap();
+    let bucket = open(&settings, Patience::Short, None).unwrap().unwrap();
     assert_eq!(bucket.folders().await, Ok(Vec::new()));
     let remote = remote(Arc::clone(&bucket), 256 << 20);
     let written = entries(9, 1 << 20);

@@ -298,22 +298,21 @@ pub(crate) async fn delay_a_commit(
         }
     };
     turmoil::hold(name(old), name(new));
-    let late = producer.leave_commit_for(new)?;
+    let (late, is_written) = (producer.leave_commit_for(new)?, tokio::sync::Notify::new());
     let going_on = async {
         Turmoil.sleep(Duration::from_millis(50)).await;
         producer.end(Outcome::Committed).await?;
         producer.begin().await?;
-        producer.write(output, &updates(&mut rng, 4)).await
+        producer.write(output, &updates(&mut rng, 4)).await?;
+        is_written.notify_one();
+        anyhow::Ok(())
     };
-    let mut both = Box::pin(async { tokio::join!(biased; late.deliver(), going_on).1 });
-    // The first transaction's marker may need the link too.
-    let in_time = tokio::time::timeout(Duration::from_secs(5), &mut both).await;
-    turmoil::release(name(old), name(new));
-    match in_time {
-        Ok(written) => written?,
-        Err(_) => (&mut both).await?,
-    }
-    drop(both);
+    let releasing = async {
+        // The first transaction's marker may need the link too.
+        let _ = tokio::time::timeout(Duration::from_secs(5), is_written.notified()).await;
+        turmoil::release(name(old), name(new));
+    };
+    tokio::join!(biased; late.deliver(), going_on, releasing).1?;
     Turmoil.sleep(Duration::from_secs(1)).await;
     match producer.end(Outcome::Aborted).await {
         // The history then has an abort, and the consumers will show that it was none.

@@ -61,7 +61,7 @@ impl Location {
         }
         Ok(Self {
             url,
-            bucket: sq_remote::open(&remote, Patience::Short)?.context("no bucket")?,
+            bucket: sq_remote::open(&remote, Patience::Short, None)?.context("no bucket")?,
             endpoint: remote.endpoint,
             runtime: Builder::new_current_thread().build()?,
         })

@@ -10,8 +10,12 @@ use kafka_protocol::messages::{
     ListGroupsRequest, OffsetCommitRequest, ProduceRequest, TxnOffsetCommitRequest,
 };
 use sq_coordinator::group::testing::{all_offsets, commit};
+use sq_meta::{AccessChange, Acl, Operation};
 use sq_protocol::ResponseError;
 use sq_protocol::batch::BatchBuilder;
+use sq_security::Principal;
+use sq_security::acl::ResourceType;
+use sq_sim::task::OnPanic;
 use sq_sim::{Fault, OpKind, PathPattern};
 
 use super::*;
@@ -27,8 +31,12 @@ async fn pass_ms(ms: u64) {
 impl Cluster {
     /// Broker 1 leads `t`, and coordinates every group and transaction.
     async fn coordinated_by_one() -> Self {
+        Self::coordinated_with("transaction.log_partitions = 1").await
+    }
+
+    async fn coordinated_with(settings: &'static str) -> Self {
         let mut cluster = Self {
-            settings: "transaction.log_partitions = 1",
+            settings,
             ..Self::default()
         };
         for id in 1..=3 {
@@ -309,10 +317,12 @@ async fn pipelined_commits_pass_a_handover_in_order() {
         assert_eq!(response.topics[0].partitions[0].error_code, 0, "{offset}");
     }
     assert_eq!(cluster.offsets(2).await, [89]);
-    let mut large = commit_of(90);
-    large.topics[0].partitions = vec![large.topics[0].partitions[0].clone(); 5_000];
-    let refused = &client.call(8, &large).await.topics[0].partitions[0];
-    assert_eq!(refused.error_code, NOT_COORDINATOR);
+    for (partitions, expected) in [(10_000, 0), (20_000, NOT_COORDINATOR)] {
+        let mut large = commit_of(90);
+        large.topics[0].partitions = vec![large.topics[0].partitions[0].clone(); partitions];
+        let first = &client.call(8, &large).await.topics[0].partitions[0];
+        assert_eq!(first.error_code, expected);
+    }
     // Only the broker that has just coordinated the group forwards.
     let other = &mut cluster.shared_client(3).await;
     assert_eq!(commit_code(other, 0).await, NOT_COORDINATOR);
@@ -368,4 +378,85 @@ async fn a_stopping_broker_forwards_until_librdkafka_has_looked_for_its_coordina
     pass(5).await;
     let client = &mut cluster.shared_client(1).await;
     assert_eq!(producer.commit(client, 1).await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_refusals_of_a_failed_shard_do_not_wait_one_after_another() {
+    let cluster = Cluster::coordinated_by_one().await;
+    let (broker, client) = (&cluster.brokers[&1], &mut cluster.shared_client(1).await);
+    let supervisor = broker.clock.task_supervisor().unwrap();
+    supervisor.inject_panic("group_coordinator", OnPanic::Restart);
+    broker
+        .coordinator
+        .run_synced(0, |_, _| ())
+        .await
+        .unwrap_err();
+    let began = SystemClock.now();
+    for offset in 0..50 {
+        client.send(8, &commit_of(offset)).await;
+    }
+    for _ in 0..50 {
+        let response = client.receive::<OffsetCommitRequest>(8).await;
+        let code = response.topics[0].partitions[0].error_code;
+        assert_eq!(code, ResponseError::CoordinatorNotAvailable.code());
+    }
+    assert!(SystemClock.now() - began < Duration::from_millis(1100));
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_what_a_user_may_commit_is_forwarded() {
+    let settings = "transaction.log_partitions = 1
+security.authorization = true
+security.super_users = ['User:ANONYMOUS']";
+    let cluster = Cluster::coordinated_with(settings).await;
+    let broker = &cluster.brokers[&1];
+    broker.topics.create(new_topic("secret")).await.unwrap();
+    let grant = |(kind, name): (ResourceType, &str)| {
+        AccessChange::AddAcl(Acl {
+            principal: "User:app".into(),
+            name: name.into(),
+            is_prefix: false,
+            resource_type: kind as i8,
+            host: "*".into(),
+            operation: sq_security::Operation::Read as i8,
+            allows: true,
+        })
+    };
+    let grants = [(ResourceType::Topic, "t"), (ResourceType::Group, "g")].map(grant);
+    broker
+        .meta
+        .propose(Operation::ChangeAccess(grants.into()))
+        .await
+        .unwrap();
+    pass(1).await;
+    cluster.hand_over(Some(GROUPS_KIND), 2).await;
+    let topics = broker.topics.current();
+    for (user, version, expected) in [
+        (
+            "other",
+            8,
+            [ResponseError::GroupAuthorizationFailed.code(); 2],
+        ),
+        (
+            "app",
+            8,
+            [0, ResponseError::TopicAuthorizationFailed.code()],
+        ),
+        (
+            "app",
+            10,
+            [0, ResponseError::TopicAuthorizationFailed.code()],
+        ),
+    ] {
+        let mut request = commit_of(version.into());
+        request.topics.extend(commit("secret", 0, 99).topics);
+        for topic in &mut request.topics {
+            topic.topic_id = topics.by_name(&topic.name).unwrap().record.id.uuid();
+        }
+        let mut client = Client::connect_as(broker, "test", Principal::user(user));
+        let answers = client.call(version, &request).await.topics;
+        let codes = answers.iter().map(|topic| topic.partitions[0].error_code);
+        assert_eq!(Vec::from_iter(codes), expected, "{user}");
+    }
+    assert_eq!(cluster.offsets(2).await, [10]);
 }

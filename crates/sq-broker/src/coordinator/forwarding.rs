@@ -94,14 +94,17 @@ impl Location {
     }
 
     /// The move that a request may follow, if it arrived at this location and the shard is `now` at another.
-    pub(crate) fn followed_to(self, now: Self) -> Option<Move> {
+    pub(crate) fn forward_target(self, now: Self) -> Option<Move> {
         let Self::Moved(moved) = now else { return None };
-        (self == now
-            || self
-                == Self::Here {
-                    epoch: moved.epoch - 1,
-                })
-        .then_some(moved)
+        let epoch = moved.epoch - 1;
+        [now, Self::Here { epoch }].contains(&self).then_some(moved)
+    }
+
+    pub(crate) fn epoch(self) -> Option<i32> {
+        match self {
+            Self::Here { epoch } | Self::Moved(Move { epoch, .. }) => Some(epoch),
+            Self::Elsewhere => None,
+        }
     }
 }
 
@@ -110,7 +113,7 @@ type Latest = Arc<Mutex<u64>>;
 
 /// The clients that a new coordinator has heard from.
 #[derive(Debug, Default)]
-pub(super) struct Arrivals {
+pub(super) struct ClientOrders {
     epoch: Option<i32>,
     /// By a hash of the client's id. A collision only refuses a forwarded request.
     clients: BTreeMap<u32, Latest>,
@@ -118,9 +121,9 @@ pub(super) struct Arrivals {
     open_until: Option<Instant>,
 }
 
-impl Arrivals {
+impl ClientOrders {
     /// `None` if no forwarded request of the client runs, or may run any more, while this broker leads in `epoch`.
-    pub(super) fn of(&mut self, epoch: i32, client: u32, now: Instant) -> Option<Turn> {
+    pub(super) fn of(&mut self, epoch: i32, client: u32, now: Instant) -> Option<ClientOrder> {
         if self.epoch < Some(epoch) {
             *self = Self {
                 epoch: Some(epoch),
@@ -132,27 +135,29 @@ impl Arrivals {
         let is_full = self.clients.len() >= MAX_CLIENTS;
         self.open_until.take_if(|until| is_full || now >= *until);
         if self.open_until.is_some() {
-            return Some(Turn(Arc::clone(self.clients.entry(client).or_default())));
+            return Some(ClientOrder(Arc::clone(
+                self.clients.entry(client).or_default(),
+            )));
         }
         // Later requests must still wait for the forwarded ones that are running.
         self.clients
             .retain(|_, latest| Arc::strong_count(latest) > 1);
-        self.clients.get(&client).cloned().map(Turn)
+        self.clients.get(&client).cloned().map(ClientOrder)
     }
 }
 
-/// A request's place among those of its client.
+/// Keeps the requests of one client in order.
 #[derive(Debug)]
-pub(crate) struct Turn(Latest);
+pub(crate) struct ClientOrder(Latest);
 
-impl Turn {
+impl ClientOrder {
     /// Waits for the client's forwarded request, and keeps out all others.
-    pub(crate) async fn take_direct(self) {
+    pub(crate) async fn admit_direct(self) {
         *self.0.lock().await = DIRECT;
     }
 
     /// Hold the result while the request runs. `None` if a later one has come.
-    pub(crate) async fn take_forwarded(self, number: u64) -> Option<OwnedMutexGuard<u64>> {
+    pub(crate) async fn admit_forwarded(self, number: u64) -> Option<OwnedMutexGuard<u64>> {
         let mut latest = self.0.lock_owned().await;
         #[cfg(feature = "mutants")]
         if sq_replication::mutants::Mutant::LateForwardRuns.is_planted() {
@@ -196,19 +201,19 @@ mod tests {
     proptest! {
         #[test]
         fn no_forwarded_request_runs_after_a_later_one(steps in prop::collection::vec(step(), 1..12)) {
-            let (clock, mut arrivals) = (VirtualClock::new(), Arrivals::default());
+            let (clock, mut orders) = (VirtualClock::new(), ClientOrders::default());
             let (mut latest, mut running) = (0, None);
             for step in steps {
-                let mut turn = |client| arrivals.of(4, client, clock.now());
+                let mut order = |client| orders.of(4, client, clock.now());
                 match step {
                     Step::Direct => {
-                        if turn(0).is_none_or(|turn| turn.take_direct().now_or_never().is_some()) {
+                        if order(0).is_none_or(|order| order.admit_direct().now_or_never().is_some()) {
                             prop_assert!(running.is_none());
                             latest = DIRECT;
                         }
                     }
                     Step::Forwarded(number) => {
-                        let taken = turn(0).and_then(|turn| turn.take_forwarded(number).now_or_never()?);
+                        let taken = order(0).and_then(|order| order.admit_forwarded(number).now_or_never()?);
                         if taken.is_some() {
                             prop_assert!(running.is_none() && number > latest);
                             (latest, running) = (number, taken);
@@ -216,7 +221,7 @@ mod tests {
                     }
                     Step::Finish => running = None,
                     Step::Pass(seconds) => clock.advance(Duration::from_secs(seconds)),
-                    Step::Crowd => (1..=u32::try_from(MAX_CLIENTS).unwrap()).for_each(|client| drop(turn(client))),
+                    Step::Crowd => (1..=u32::try_from(MAX_CLIENTS).unwrap()).for_each(|client| drop(order(client))),
                 }
             }
         }
@@ -224,13 +229,13 @@ mod tests {
 
     #[test]
     fn a_coordinator_forgets_its_clients_and_then_takes_no_forwarded_request() {
-        let (clock, mut arrivals) = (VirtualClock::new(), Arrivals::default());
-        assert!(arrivals.of(4, 0, clock.now()).is_some());
-        assert!(arrivals.of(3, 0, clock.now()).is_none());
+        let (clock, mut orders) = (VirtualClock::new(), ClientOrders::default());
+        assert!(orders.of(4, 0, clock.now()).is_some());
+        assert!(orders.of(3, 0, clock.now()).is_none());
         clock.advance(ACCEPT_FOR);
-        assert!(arrivals.of(4, 0, clock.now()).is_none());
-        assert!(arrivals.clients.is_empty());
-        assert!(arrivals.of(5, 0, clock.now()).is_some());
+        assert!(orders.of(4, 0, clock.now()).is_none());
+        assert!(orders.clients.is_empty());
+        assert!(orders.of(5, 0, clock.now()).is_some());
     }
 
     #[test]
@@ -244,12 +249,12 @@ mod tests {
             epoch: 4,
             at: now,
         });
-        assert_eq!(here.followed_to(moved), expected);
-        assert_eq!(moved.followed_to(after(moved, Some(2), 4)), expected);
+        assert_eq!(here.forward_target(moved), expected);
+        assert_eq!(moved.forward_target(after(moved, Some(2), 4)), expected);
         let moved_again = after(after(moved, Some(1), 5), Some(2), 6);
         for later in [moved_again, after(here, Some(2), 5), after(moved, None, 4)] {
             assert_eq!(
-                (here.followed_to(later), moved.followed_to(later)),
+                (here.forward_target(later), moved.forward_target(later)),
                 (None, None)
             );
         }

@@ -13,7 +13,7 @@ use sq_sim::task::{Restarts, Running, boxed};
 use sq_util::log_throttle::LogThrottle;
 use tokio::sync::{mpsc, watch};
 
-use super::forwarding::{Arrivals, Location, Turn};
+use super::forwarding::{ClientOrder, ClientOrders, Location};
 use super::shard::{Env, Job, Machine, Preloaded, Shard};
 use super::state_log::{LogPartition, is_damage};
 
@@ -32,28 +32,28 @@ type Status<M> = Option<Result<mpsc::Sender<Job<M>>, ResponseError>>;
 
 pub(super) struct ShardHandle<M: Machine> {
     status: watch::Receiver<Status<M>>,
-    pub(super) place: ShardPlace,
+    pub(super) route: ShardRoute,
     _task: Running<()>,
 }
 
 /// Which broker serves a shard, and the clients that have followed it here.
-pub(crate) struct ShardPlace {
+pub(crate) struct ShardRoute {
     broker_id: i32,
     leadership: watch::Receiver<Leadership>,
     location: watch::Receiver<Location>,
-    arrivals: Mutex<Arrivals>,
+    orders: Mutex<ClientOrders>,
 }
 
-impl ShardPlace {
+impl ShardRoute {
     pub(crate) fn location(&self) -> watch::Receiver<Location> {
         self.location.clone()
     }
 
-    /// This broker's epoch and a request's turn in it, while forwarded requests may come.
-    pub(crate) fn turn(&self, client: u32, now: Instant) -> Option<(i32, Turn)> {
+    /// This broker's epoch and the order of a client's requests in it, while forwarded requests may come.
+    pub(crate) fn client_order(&self, client: u32, now: Instant) -> Option<(i32, ClientOrder)> {
         let Leadership { leader, epoch, .. } = *self.leadership.borrow();
         leader.filter(|leader| *leader == self.broker_id)?;
-        Some((epoch, self.arrivals.lock().of(epoch, client, now)?))
+        Some((epoch, self.orders.lock().of(epoch, client, now)?))
     }
 }
 
@@ -67,11 +67,11 @@ impl<M: Machine> ShardHandle<M> {
         let (sender, status) = watch::channel(None);
         let (leadership, clock) = (partition.leadership(), Arc::clone(&env.clock));
         let location = watch::Sender::new(Location::Elsewhere);
-        let place = ShardPlace {
+        let route = ShardRoute {
             broker_id: env.broker_id,
             leadership,
             location: location.subscribe(),
-            arrivals: Mutex::default(),
+            orders: Mutex::default(),
         };
         let task = Lifecycle {
             env,
@@ -85,13 +85,13 @@ impl<M: Machine> ShardHandle<M> {
         };
         Self {
             status,
-            place,
+            route,
             _task: sq_sim::task::start(&*clock, task.run()),
         }
     }
 
     pub(super) fn leader(&self) -> Option<i32> {
-        self.place.leadership.borrow().leader
+        self.route.leadership.borrow().leader
     }
 
     pub(super) async fn send(&self, job: Job<M>) -> Result<(), ResponseError> {

@@ -24,7 +24,7 @@ use std::sync::{Arc, OnceLock};
 pub(crate) use groups::GroupCoordinator;
 use kafka_protocol::ResponseError;
 use lifecycle::ShardHandle;
-pub(crate) use lifecycle::ShardPlace;
+pub(crate) use lifecycle::ShardRoute;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use shard::{Env, Job, Machine, Shard};
@@ -125,8 +125,8 @@ impl<M: Machine> Coordinator<M> {
         self.shard(key)?.leader()
     }
 
-    pub(crate) fn place(&self, key: &str) -> Option<&ShardPlace> {
-        Some(&self.shard(key)?.place)
+    pub(crate) fn route(&self, key: &str) -> Option<&ShardRoute> {
+        Some(&self.shard(key)?.route)
     }
 
     async fn send(&self, key: &str, job: Job<M>) -> Result<(), ResponseError> {

@@ -7,7 +7,7 @@ use sq_protocol::table::{AnyRequest as R, AnyResponse, ApiId};
 use sq_util::budget::MemoryPermit;
 use tokio::sync::watch;
 
-use super::forward::Forwardable;
+use super::forward::{self, Body};
 use super::security::{self, acls, users};
 use super::transaction::{self, init_producer_id};
 use super::{
@@ -41,28 +41,8 @@ pub(crate) type Answering = ResponseFuture<'static, (AnyResponse, MemoryPermit)>
 /// one. Long waits belong in the future that the arm returns.
 ///
 /// `turn` is called only for a [`Started::Concurrent`] request. Its result turns true once all earlier responses are written.
-pub(crate) async fn dispatch(
-    broker: Arc<Broker>,
-    context: RequestContext,
-    request: R,
-    caller: impl FnOnce() -> Caller,
-    turn: impl FnOnce() -> watch::Receiver<bool>,
-    stop: &mut watch::Receiver<bool>,
-) -> Started {
-    let forwardable = Forwardable::new(&broker, &context, &request).await;
-    let started = run_here(broker, context, request, caller, turn, stop).await;
-    match (forwardable, started) {
-        (Some(request), Started::Deferred(answering)) => Started::Deferred(Box::pin(async move {
-            let (mut response, memory) = answering.await;
-            request.finish(&mut response).await;
-            (response, memory)
-        })),
-        (_, started) => started,
-    }
-}
-
 #[expect(clippy::too_many_lines, reason = "one arm for each API")]
-async fn run_here(
+pub(crate) async fn dispatch(
     broker: Arc<Broker>,
     context: RequestContext,
     request: R,
@@ -85,6 +65,11 @@ async fn run_here(
                 let _held = &context;
                 $handler.await
             })
+        };
+    }
+    macro_rules! forwardable {
+        ($body:expr) => {
+            deferred(forward::start(broker, context, $body).await)
         };
     }
     macro_rules! concurrent {
@@ -138,15 +123,10 @@ async fn run_here(
         R::DeleteRecords(r) => in_order!(delete_records::handle(&broker, r)),
 
         // Transactions. A decision follows the connection's earlier writes.
-        R::AddPartitionsToTxn(r) => later!(transaction::add_partitions(&broker, version, r)),
-        R::AddOffsetsToTxn(r) => later!(transaction::add_offsets(&broker, version, r)),
-        R::TxnOffsetCommit(r) => later!(transaction::offsets::commit(
-            &broker,
-            context.user(),
-            version,
-            r
-        )),
-        R::EndTxn(r) => later!(transaction::end(&broker, context.user(), version, r)),
+        R::AddPartitionsToTxn(r) => forwardable!(Body::AddPartitions(Arc::new(r))),
+        R::AddOffsetsToTxn(r) => forwardable!(Body::AddOffsets(Arc::new(r))),
+        R::TxnOffsetCommit(r) => forwardable!(Body::CommitInTransaction(Arc::new(r))),
+        R::EndTxn(r) => forwardable!(Body::End(Arc::new(r))),
         R::WriteTxnMarkers(r) => later!(transaction::admin::abort(&broker, &context.session, r)),
         R::DescribeProducers(r) => later!(transaction::admin::describe_producers(&broker, r)),
         R::DescribeTransactions(r) => later!(transaction::admin::describe(&broker, r)),
@@ -240,7 +220,7 @@ async fn run_here(
         R::ConsumerGroupHeartbeat(r) => {
             deferred(group::consumer_heartbeat(groups, &context, r).await)
         }
-        R::OffsetCommit(r) => deferred(group::offset_commit(&broker, context, r).await),
+        R::OffsetCommit(r) => forwardable!(Body::Commit(Arc::new(r))),
         R::OffsetDelete(r) => deferred(group::offset_delete(groups, r).await),
         R::DeleteGroups(r) => deferred(group::delete(groups, r).await),
         R::OffsetFetch(r) => later!(group::offset_fetch(&broker.coordinator, &context, r)),

@@ -25,7 +25,7 @@ mod dynamic_configs;
 mod elect_leaders;
 pub(crate) mod fetch;
 mod find_coordinator;
-pub(crate) mod forward;
+mod forward;
 mod group;
 mod leader_hints;
 mod list_config_resources;
@@ -54,6 +54,7 @@ pub(crate) use authorizer::Authorizer;
 pub(crate) use context::RequestContext;
 pub(crate) use dispatch::{Answering, Started, dispatch, is_served_in_isolation};
 pub(crate) use fetch::{FetchCursor, ReadAhead};
+pub use forward::serve_forwarded;
 pub(crate) use listing::{as_listing, releases_request_early};
 #[cfg(test)]
 pub(crate) use produce::begin as queue_batches;

@@ -710,7 +710,7 @@ impl Connection {
         if let Some(cause) = Cause::of_request(&broker.topics, head.version, &request) {
             self.report_old_client(client_id.as_bytes(), head, cause);
         }
-        self.link.lock().observe(broker, head.api, &request);
+        self.link.lock().observe(broker, &request);
         let continues_commits = self.commits.observe(&request, &*broker.clock);
         let context = RequestContext {
             continues_commits,

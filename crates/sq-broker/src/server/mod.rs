@@ -21,8 +21,8 @@ mod waiting;
 mod write_targets;
 
 pub use connection::serve_connection;
-
-pub use crate::handlers::forward::serve_forwarded;
 #[cfg(test)]
 pub(crate) use connection::serve_user;
 pub use listener::Server;
+
+pub use crate::handlers::serve_forwarded;

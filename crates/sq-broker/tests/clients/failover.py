@@ -4,16 +4,20 @@
 import argparse
 import statistics
 import sys
+import time
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from random import Random
 
+from suite.checks import wait_until
 from suite.cluster import Cluster
 from suite.jobs import argument_parser, run_jobs
 from suite.traffic import TOPIC, Traffic
+from suite.wire import Connection, WireError
 
+INVALID_PRODUCER_ID_MAPPING = 49
 Fault = Callable[[Cluster, Traffic, Random], None]
 
 
@@ -60,11 +64,36 @@ def rolling_restart(cluster: Cluster, traffic: Traffic, _random: Random) -> None
         cluster.wait_healthy()
 
 
+def stop_coordinator(cluster: Cluster, _traffic: Traffic, _random: Random) -> None:
+    """A stopping broker forwards a request after its coordinator has moved. A slow machine can miss that moment."""
+
+    def is_forwarded() -> bool:
+        try:
+            with Connection(cluster.port) as connection:
+                old = connection.transaction_coordinator("unknown")
+        except WireError:
+            return False
+        cluster.processes[old].terminate()
+        code = None
+        with suppress(OSError, WireError):
+            while code != INVALID_PRODUCER_ID_MAPPING:
+                with Connection(cluster.listener_port(old)) as connection:
+                    if connection.transaction_coordinator("unknown") != old:
+                        code = connection.end_transaction("unknown")
+                time.sleep(0.005)
+        cluster.wait_exit(old)
+        cluster.start(old)
+        cluster.wait_healthy()
+        return code == INVALID_PRODUCER_ID_MAPPING
+
+    wait_until(is_forwarded, "a stopping broker forwards a request")
+
+
 FAULTS: dict[str, Fault] = {
     f"{fault.__name__} {role}": partial(fault, role)
     for fault in (kill, pause)
     for role in ("leader", "follower", "raft-leader")
-} | {"kill all": kill_all, "rolling restart": rolling_restart}
+} | {"kill all": kill_all, "rolling restart": rolling_restart, "stop coordinator": stop_coordinator}
 
 
 def run_fault(name: str, options: argparse.Namespace, directory: Path) -> None:

@@ -142,7 +142,7 @@ DEFAULT: dict[str, tuple[str, ...]] = {
     "schemas": ("serializers",),
     "quotas_and_racks": ("quotas",),
     "kill quick": EVERY_CASE,
-    "failover": ("kill leader",),
+    "failover": ("kill leader", "stop coordinator"),
     "terminal": ("escapes", "decoding"),
     "tiering": ("cluster restore",),
     "recovery": ("copy standalone", "nested copy"),

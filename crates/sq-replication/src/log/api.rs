@@ -88,12 +88,12 @@ pub trait StateMachine: Debug + Send + Sync {
     }
 
     /// What the next leader needs to admit an entry that is forwarded, besides the state of the log.
-    fn export_admission(&self, _entry: &Entry) -> Bytes {
+    fn state_to_forward(&self, _entry: &Entry) -> Bytes {
         Bytes::new()
     }
 
-    /// Takes what the previous leader has [exported](Self::export_admission), which is not empty.
-    fn import_admission(&self, _entry: &Entry, _admission: &Bytes) {}
+    /// Takes the previous leader's [state for an entry](Self::state_to_forward), which is not empty.
+    fn apply_forwarded_state(&self, _entry: &Entry, _state: &Bytes) {}
 
     /// Reports that this broker will probably be the next leader. The handover waits a few seconds for the future.
     fn prepare_to_lead(&self, _committed: CommittedLog) -> BoxFuture<'static, ()> {

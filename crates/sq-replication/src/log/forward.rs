@@ -131,13 +131,13 @@ impl Forwarder {
             is_alone = proposal.arrived >= self.last_append + ALONE_AFTER && self.taken.len() == 1;
             self.last_append = proposal.arrived;
         }
-        let export = |p: &Proposal| (p.entry.clone(), log.machine.export_admission(&p.entry));
-        let (entries, admissions) = self.taken.iter().map(export).unzip();
+        let with_state = |p: &Proposal| (p.entry.clone(), log.machine.state_to_forward(&p.entry));
+        let (entries, states) = self.taken.iter().map(with_state).unzip();
         let key = SegmentKey::new(log.id, self.epoch, SegmentId(0));
         let call = Call::Forward(Forward {
             entries,
             timeline,
-            admissions,
+            states,
         });
         let offsets = log.context.call(self.to, key, &call).await;
         let mut is_whole = offsets.is_ok();
@@ -173,13 +173,13 @@ impl ReplicatedLog {
             self.record_handover(timeline);
         }
         let (mut pending, mut offsets) = (Vec::new(), Vec::new());
-        let mut admissions = forward.admissions.into_iter();
+        let mut states = forward.states.into_iter();
         for entry in forward.entries {
             if entry.record_count == 0 || !self.shared.machine.may_forward(&entry) {
                 break;
             }
-            if let Some(admission) = admissions.next().filter(|bytes| !bytes.is_empty()) {
-                self.shared.machine.import_admission(&entry, &admission);
+            if let Some(state) = states.next().filter(|bytes| !bytes.is_empty()) {
+                self.shared.machine.apply_forwarded_state(&entry, &state);
             }
             pending.push(self.append(entry, None, ()).await);
         }

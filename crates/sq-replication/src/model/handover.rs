@@ -65,9 +65,9 @@ pub(crate) struct Forward {
     /// In the first call only.
     #[prost(message, optional, tag = "2")]
     pub(crate) timeline: Option<Timeline>,
-    /// One for each entry. Version 0.1.4 sends none, and refuses the entries that would need one.
+    /// What the state machine needs to admit each entry. Version 0.1.4 sends none, and refuses the entries that would need one.
     #[prost(bytes = "bytes", repeated, tag = "3")]
-    pub(crate) admissions: Vec<Bytes>,
+    pub(crate) states: Vec<Bytes>,
 }
 
 /// What a handover took, for the roll log. Times count back from its end.

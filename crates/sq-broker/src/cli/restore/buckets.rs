@@ -83,7 +83,7 @@ impl Buckets {
 }
 
 fn open(settings: &RemoteSettings) -> Result<Arc<dyn Bucket>> {
-    sq_remote::open(settings, Patience::Long)?.context("name the bucket, or set remote.url")
+    sq_remote::open(settings, Patience::Long, None)?.context("name the bucket, or set remote.url")
 }
 
 /// A URL that means the same in any working directory.

@@ -9,4 +9,4 @@ pub(super) mod offsets;
 
 pub(super) use admin::{consumer_describe, delete, describe, distinct, list};
 pub(super) use membership::{client, consumer_heartbeat, heartbeat, join, leave, sync};
-pub(super) use offsets::{offset_commit, offset_delete, offset_fetch};
+pub(super) use offsets::{committer, offset_commit, offset_delete, offset_fetch};

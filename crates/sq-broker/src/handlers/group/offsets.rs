@@ -16,8 +16,9 @@ use kafka_protocol::messages::{
 };
 use sq_coordinator::group::{self, commit_response};
 use sq_protocol::admin::undo::{PURPOSE_READ, PURPOSE_RESET, PURPOSE_TAG};
+use sq_security::Principal;
+use sq_util::budget::MemoryPermit;
 
-use crate::broker::Broker;
 use crate::coordinator::GroupCoordinator;
 use crate::handlers::RequestContext;
 
@@ -30,8 +31,11 @@ pub(crate) const BATCHED_FETCH_VERSION: i16 = 8;
 /// How the default client id of Java's admin client begins, which Kafka's tools use.
 pub(crate) const ADMIN_CLIENT: &str = "adminclient-";
 
-fn sender(context: &RequestContext, request: &OffsetCommitRequest) -> group::Committer {
-    let is_continuing = context.continues_commits;
+pub(crate) fn committer(
+    client_id: &str,
+    is_continuing: bool,
+    request: &OffsetCommitRequest,
+) -> group::Committer {
     match request
         .unknown_tagged_fields
         .get(&PURPOSE_TAG)
@@ -39,28 +43,23 @@ fn sender(context: &RequestContext, request: &OffsetCommitRequest) -> group::Com
     {
         Some(PURPOSE_RESET) => group::Committer::Tool,
         Some(PURPOSE_READ) => group::Committer::Reader { is_continuing },
-        _ if context.client_id.starts_with(ADMIN_CLIENT) => group::Committer::Tool,
+        _ if client_id.starts_with(ADMIN_CLIENT) => group::Committer::Tool,
         _ => group::Committer::Unknown { is_continuing },
     }
 }
 
 pub(crate) async fn offset_commit(
-    broker: &Broker,
-    context: RequestContext,
-    request: OffsetCommitRequest,
+    coordinator: &GroupCoordinator,
+    (user, committer): (&Principal, group::Committer),
+    version: i16,
+    request: Arc<OffsetCommitRequest>,
+    memory: MemoryPermit,
 ) -> impl Future<Output = OffsetCommitResponse> + use<> {
-    let sender = sender(&context, &request);
-    let request = Arc::new(request);
     let shared = Arc::clone(&request);
-    let (version, user) = (context.version, context.user().clone());
-    let queued =
-        broker
-            .coordinator
-            .submit_job_as(Some(&user), &request.group_id, move |shard, reply| {
-                shard.commit(version, &shared, sender, reply);
-                // Its memory permit covers the request.
-                drop(context);
-            });
+    let queued = coordinator.submit_job_as(Some(user), &request.group_id, move |shard, reply| {
+        shard.commit(version, &shared, committer, reply);
+        drop(memory);
+    });
     let queued = queued.await;
     async move {
         let failed = |error| commit_response(&request, |_, _| Err(error));

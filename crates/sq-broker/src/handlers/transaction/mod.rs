@@ -132,7 +132,7 @@ pub(super) fn partitions_response(
 pub(super) async fn add_partitions(
     broker: &Broker,
     version: i16,
-    request: AddPartitionsToTxnRequest,
+    request: &AddPartitionsToTxnRequest,
 ) -> AddPartitionsToTxnResponse {
     let topics = &request.v3_and_below_topics;
     if broker
@@ -184,7 +184,7 @@ pub(super) async fn add_partitions(
 pub(super) async fn add_offsets(
     broker: &Broker,
     version: i16,
-    request: AddOffsetsToTxnRequest,
+    request: &AddOffsetsToTxnRequest,
 ) -> AddOffsetsToTxnResponse {
     let producer = Producer::new(request.producer_id.0, request.producer_epoch);
     let added = match group(&request.group_id) {
@@ -229,7 +229,7 @@ pub(super) async fn end(
     broker: &Broker,
     user: &Principal,
     version: i16,
-    request: EndTxnRequest,
+    request: &EndTxnRequest,
 ) -> EndTxnResponse {
     let end = End {
         producer: Producer::new(request.producer_id.0, request.producer_epoch),

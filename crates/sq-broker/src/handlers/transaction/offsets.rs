@@ -21,10 +21,10 @@ pub(crate) async fn commit(
     broker: &Broker,
     user: &Principal,
     version: i16,
-    request: TxnOffsetCommitRequest,
+    request: &TxnOffsetCommitRequest,
 ) -> TxnOffsetCommitResponse {
     let failed = |error| commit_response(&request.commit, |_, _| Err(error));
-    let stored = store(broker, user, version, &request).await;
+    let stored = store(broker, user, version, request).await;
     TxnOffsetCommitResponse(stored.unwrap_or_else(failed))
 }
 

@@ -69,7 +69,7 @@ impl TestProducer {
             .with_producer_epoch(self.producer.epoch())
             .with_group_id(text(self.id).into())
             .with_topics(vec![topic]);
-        let response = offsets::commit(broker, &Principal::anonymous(), 5, request.into()).await;
+        let response = offsets::commit(broker, &Principal::anonymous(), 5, &request.into()).await;
         (response.0.topics[0].partitions[0].error_code == 0).then_some(())
     }
 
@@ -80,7 +80,7 @@ impl TestProducer {
             .with_producer_id(self.producer.id.into())
             .with_producer_epoch(self.producer.epoch())
             .with_committed(is_commit);
-        let response = end(broker, &Principal::anonymous(), 5, request).await;
+        let response = end(broker, &Principal::anonymous(), 5, &request).await;
         let producer = Producer::new(response.producer_id.0, response.producer_epoch);
         (response.error_code == 0).then_some(Self { producer, ..*self })
     }

@@ -69,7 +69,7 @@ async fn transact(broker: &TestBroker, producer: Producer) -> Option<Producer> {
         .with_producer_epoch(producer.epoch())
         .with_group_id(text("g").into())
         .with_topics(vec![topic]);
-    (offsets::commit(broker, &Principal::anonymous(), 5, request.into())
+    (offsets::commit(broker, &Principal::anonymous(), 5, &request.into())
         .await
         .0
         .topics[0]
@@ -83,7 +83,7 @@ async fn transact(broker: &TestBroker, producer: Producer) -> Option<Producer> {
         .with_producer_id(producer.id.into())
         .with_producer_epoch(producer.epoch())
         .with_committed(true);
-    let response = end(broker, &Principal::anonymous(), 5, request).await;
+    let response = end(broker, &Principal::anonymous(), 5, &request).await;
     (response.error_code == 0)
         .then(|| Producer::new(response.producer_id.0, response.producer_epoch))
 }
@@ -192,7 +192,7 @@ fn an_empty_id_is_invalid_and_an_abort_of_nothing_has_a_start_time() {
         for (id, code) in [("", invalid.code()), ("p", 0)] {
             let abort = abort.clone().with_transactional_id(text(id).into());
             assert_eq!(
-                end(&broker, &Principal::anonymous(), 5, abort)
+                end(&broker, &Principal::anonymous(), 5, &abort)
                     .await
                     .error_code,
                 code

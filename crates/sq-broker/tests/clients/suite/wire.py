@@ -99,6 +99,11 @@ class Connection:
             raise WireError(f"FindCoordinator of {transactional_id}: error {error}")
         return struct.unpack_from(">i", answer, 8 + max(message_size, 0))[0]
 
+    def end_transaction(self, transactional_id: str) -> int:
+        """EndTxn 0, which aborts for producer 0; returns the error code."""
+        answer = self._call(26, 0, _string(transactional_id) + struct.pack(">qh?", 0, 0, False))
+        return struct.unpack_from(">h", answer, 4)[0]
+
     def commit(self, body: bytes) -> None:
         """Sends an OffsetCommit v2, whose last partition must succeed."""
         if (code := bytes(self._call(8, 2, body))[-2:]) != bytes(2):

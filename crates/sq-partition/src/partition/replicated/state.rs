@@ -309,15 +309,14 @@ impl StateMachine for ReplicatedState {
     }
 
     /// The coordinator's answer names its transaction, so it is as good on the next leader.
-    fn export_admission(&self, entry: &Entry) -> Bytes {
+    fn state_to_forward(&self, entry: &Entry) -> Bytes {
         let verified =
             transaction_of(entry).and_then(|id| self.lock().transactions.last_verified(id));
         verified.map_or_default(|verified| verified.encode_to_vec().into())
     }
 
-    fn import_admission(&self, entry: &Entry, admission: &Bytes) {
-        if let Some((id, verified)) = transaction_of(entry).zip(Verified::decode(&**admission).ok())
-        {
+    fn apply_forwarded_state(&self, entry: &Entry, state: &Bytes) {
+        if let Some((id, verified)) = transaction_of(entry).zip(Verified::decode(&**state).ok()) {
             self.lock().transactions.note_verified(id, verified);
         }
     }
@@ -460,7 +459,7 @@ mod tests {
             assert!(old.may_forward(&marker) && old.may_forward(&entry));
             new.apply(&marker);
             entry.offset = 1;
-            new.import_admission(&entry, &old.export_admission(&entry));
+            new.apply_forwarded_state(&entry, &old.state_to_forward(&entry));
             assert_eq!(new.admit(&entry).is_ok(), is_admitted);
         }
     }
