@@ -349,8 +349,13 @@ impl Broker {
             return;
         };
         replicator.hand_over().await;
-        if let Some(until) = self.forwarding.expected_until() {
-            let left = until.saturating_duration_since(self.clock.now());
+        // Commits are forwarded only for a few seconds, which bounds this.
+        let left = || {
+            self.forwarding
+                .expected_until()?
+                .checked_duration_since(self.clock.now())
+        };
+        while let Some(left) = left().filter(|left| !left.is_zero()) {
             self.clock.sleep(left).await;
         }
     }

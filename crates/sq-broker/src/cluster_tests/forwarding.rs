@@ -6,8 +6,9 @@ use kafka_protocol::messages::txn_offset_commit_request::{
     TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
 };
 use kafka_protocol::messages::{
-    AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, EndTxnRequest, InitProducerIdRequest,
-    ListGroupsRequest, OffsetCommitRequest, ProduceRequest, TxnOffsetCommitRequest,
+    AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, EndTxnRequest, FindCoordinatorRequest,
+    InitProducerIdRequest, ListGroupsRequest, OffsetCommitRequest, ProduceRequest,
+    TxnOffsetCommitRequest,
 };
 use sq_coordinator::group::testing::{all_offsets, commit};
 use sq_meta::{AccessChange, Acl, Operation};
@@ -228,7 +229,7 @@ async fn transactions_go_on_at_a_broker_that_has_handed_everything_over() {
     // A batch that the coordinator does not know is not forwarded.
     let invalid = ResponseError::InvalidTxnState.code();
     assert_eq!(producer.write(client, 10).await, invalid);
-    pass(3).await;
+    pass(6).await;
     assert_eq!(producer.add_partition(client).await, NOT_COORDINATOR);
 }
 
@@ -329,7 +330,7 @@ async fn pipelined_commits_pass_a_handover_in_order() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_the_connections_of_a_coordinator_close_when_it_moves() {
+async fn only_the_connections_of_a_transaction_coordinator_close_when_it_moves() {
     let cluster = Cluster::coordinated_by_one().await;
     let connect = || Client::connect(&cluster.brokers[&1], "test");
     let (mut consumer, mut link, mut shared) = (connect(), connect(), connect());
@@ -341,22 +342,18 @@ async fn only_the_connections_of_a_coordinator_close_when_it_moves() {
     pass_ms(20).await;
 
     cluster.hand_over(Some(TRANSACTIONS_KIND), 2).await;
-    // A client that has just found its coordinator would not look again at once.
+    // A producer that has just connected would back off.
     pass_ms(500).await;
     assert!(!link.is_closed());
     pass_ms(500).await;
     let closed = [&mut consumer, &mut link, &mut shared].map(Client::is_closed);
     assert_eq!(closed, [false, true, false]);
     cluster.hand_over(Some(GROUPS_KIND), 2).await;
-    // Another broker might still name this one.
-    assert!(!consumer.is_closed());
-    pass_ms(100).await;
-    let (mut again, mut link) = (connect(), connect());
-    assert_eq!(commit_code(&mut again, 2).await, 0);
+    let mut link = connect();
+    assert_eq!(commit_code(&mut consumer, 2).await, 0);
     assert_eq!(producer.commit(&mut link, 1).await, 0);
-    pass_ms(20).await;
-    let closed = [&mut consumer, &mut again, &mut link].map(Client::is_closed);
-    assert_eq!(closed, [true, true, false]);
+    pass(2).await;
+    assert!(!consumer.is_closed() && !link.is_closed());
 }
 
 #[tokio::test(start_paused = true)]
@@ -375,7 +372,7 @@ async fn a_stopping_broker_forwards_until_librdkafka_has_looked_for_its_coordina
     let ((), closed_at) = tokio::join!(cluster.brokers[&1].hand_over(), closing);
     assert!(SystemClock.now() - closed_at > Duration::from_millis(600));
     // A stop can take much longer than a move.
-    pass(5).await;
+    pass(10).await;
     let client = &mut cluster.shared_client(1).await;
     assert_eq!(producer.commit(client, 1).await, 0);
 }
@@ -459,4 +456,50 @@ security.super_users = ['User:ANONYMOUS']";
         assert_eq!(Vec::from_iter(codes), expected, "{user}");
     }
     assert_eq!(cluster.offsets(2).await, [10]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stopping_broker_stays_until_a_consumer_has_left_or_was_refused() {
+    // How long the consumer goes on, and the length of the stop.
+    for (seconds, expected) in [(3, 3..4), (60, 6..8)] {
+        let cluster = Cluster::coordinated_by_one().await;
+        let (client, began) = (&mut cluster.shared_client(1).await, SystemClock.now());
+        let elapsed = || (SystemClock.now() - began).as_secs();
+        let committing = async {
+            while elapsed() < seconds && commit_code(client, 1).await == 0 {
+                pass_ms(100).await;
+            }
+            SystemClock.now()
+        };
+        let stopping = async {
+            cluster.brokers[&1].hand_over().await;
+            SystemClock.now()
+        };
+        let (left_at, stopped_at) = tokio::join!(committing, stopping);
+        assert!(stopped_at > left_at + Duration::from_millis(300));
+        assert!(expected.contains(&elapsed()), "{} s", elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_search_for_a_coordinator_does_not_wait_for_a_long_poll() {
+    let cluster = Cluster::coordinated_by_one().await;
+    let (client, began) = (&mut cluster.shared_client(1).await, SystemClock.now());
+    let topic = FetchTopic::default()
+        .with_topic(text("t").into())
+        .with_partitions(vec![FetchPartition::default()]);
+    let fetch = FetchRequest::default()
+        .with_max_wait_ms(500)
+        .with_min_bytes(1);
+    client.send(12, &fetch.with_topics(vec![topic])).await;
+    pass_ms(20).await;
+    client
+        .send(2, &FindCoordinatorRequest::default().with_key(text("g")))
+        .await;
+    client.receive::<FetchRequest>(12).await;
+    let found = client.receive::<FindCoordinatorRequest>(2).await;
+    assert_eq!(
+        (found.node_id.0, (SystemClock.now() - began).as_millis()),
+        (1, 20)
+    );
 }

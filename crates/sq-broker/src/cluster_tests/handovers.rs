@@ -228,7 +228,7 @@ async fn a_validation_does_not_wait_for_a_long_poll() {
     };
     let validating = async {
         SystemClock.sleep(Duration::from_millis(20)).await;
-        consumer.caller.begin_validation(SystemClock.now());
+        consumer.caller.end_long_poll(SystemClock.now());
     };
     assert_eq!(tokio::join!(poll(), validating).0, 20);
     // The client may send one more fetch before it adds the partition.

@@ -19,8 +19,8 @@ use std::time::Duration;
 use sq_sim::Instant;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-/// How long an old coordinator forwards, unless it is stopping.
-const FORWARD_FOR: Duration = Duration::from_secs(3);
+/// How long an old coordinator forwards. By then, a refused heartbeat has sent a group's member on.
+const FORWARD_FOR: Duration = Duration::from_secs(6);
 /// How long a new coordinator takes forwarded requests. It covers the longest stop.
 const ACCEPT_FOR: Duration = Duration::from_mins(1);
 /// It takes none once it has heard of this many clients.
@@ -43,13 +43,13 @@ impl Forwarding {
         self.last_number.fetch_add(1, Relaxed) + 1
     }
 
-    /// Notes that a transactional producer's connection closes then, because its coordinator has moved.
-    pub(crate) fn expect_producer(&self, closes_at: Instant) {
+    /// Notes that a client has yet to find its new coordinator `at` that time.
+    pub(crate) fn expect_client(&self, at: Instant) {
         let mut until = self.expected_until.lock();
-        *until = Some(closes_at + LOOKUP_DELAY).max(*until);
+        *until = Some(at + LOOKUP_DELAY).max(*until);
     }
 
-    /// Until when such producers may still come here.
+    /// Until when such clients may still come here.
     pub(crate) fn expected_until(&self) -> Option<Instant> {
         *self.expected_until.lock()
     }
@@ -74,9 +74,9 @@ pub(crate) struct Move {
 }
 
 impl Move {
-    /// A stopping broker closes its connections in the end, which sends clients on without a refusal.
-    pub(crate) fn is_forwarded(self, now: Instant, is_stopping: bool) -> bool {
-        now - self.at < if is_stopping { ACCEPT_FOR } else { FORWARD_FOR }
+    /// A stopping broker's exit sends a producer on without a refusal, so it forwards for those `until_exit`.
+    pub(crate) fn is_forwarded(self, now: Instant, until_exit: bool) -> bool {
+        now - self.at < if until_exit { ACCEPT_FOR } else { FORWARD_FOR }
     }
 }
 

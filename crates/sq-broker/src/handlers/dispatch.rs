@@ -111,7 +111,7 @@ pub(crate) async fn dispatch(
             concurrent!(list_offsets::handle(&broker, turn, version, r))
         }
         R::OffsetForLeaderEpoch(r) => {
-            caller().begin_validation(broker.clock.now());
+            caller().end_long_poll(broker.clock.now());
             later!(offset_for_leader_epoch::handle(&broker, r))
         }
         R::InitProducerId(r) => concurrent!(init_producer_id::handle(
@@ -145,12 +145,16 @@ pub(crate) async fn dispatch(
             let quota = context.mutations(ApiId::Metadata);
             metadata::handle(&broker, &context.session, version, r, quota)
         }),
-        R::FindCoordinator(r) => concurrent!(find_coordinator::handle(
-            &broker,
-            context.listener(),
-            version,
-            r
-        )),
+        R::FindCoordinator(r) => {
+            // A consumer commits nothing until this is answered, and may have asked behind a long poll.
+            caller().end_long_poll(broker.clock.now());
+            concurrent!(find_coordinator::handle(
+                &broker,
+                context.listener(),
+                version,
+                r
+            ))
+        }
         R::DescribeCluster(r) => ready(describe_cluster::handle(&broker, context.listener(), &r)),
 
         // Security.

@@ -77,8 +77,8 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    /// Notes that the consumer validates a position, which must not wait for its long poll.
-    pub(crate) fn begin_validation(&self, now: sq_sim::Instant) {
+    /// Notes that the consumer validates a position or looks for its coordinator, which must not wait for its long poll.
+    pub(crate) fn end_long_poll(&self, now: sq_sim::Instant) {
         self.ahead.validation.begin(now);
     }
 }

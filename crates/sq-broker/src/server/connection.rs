@@ -475,7 +475,7 @@ impl Connection {
         }
     }
 
-    /// Completes once the connection is idle, and its only use was a coordinator that has moved.
+    /// Completes once the connection is idle, and its only use was a transaction coordinator that has moved.
     async fn coordinator_moved(&self) {
         let Some(moved) = self.link.lock().moved(&self.broker) else {
             return std::future::pending().await;

@@ -69,6 +69,17 @@ class Clients:
                 lambda number: consumer.commit(offsets=[TopicPartition("acked", 0, number)], asynchronous=False),
             )
 
+    def commit_as_member(self) -> None:
+        with closing(Consumer(self.settings | {"group.id": "members", "enable.auto.commit": False})) as consumer:
+            consumer.subscribe(["idle"])
+            wait_until(lambda: consumer.poll(PAUSE_SECONDS) or consumer.assignment(), "the member has joined")
+
+            def commit(_number: int) -> None:
+                consumer.poll(0)
+                consumer.commit(offsets=[TopicPartition("idle", 0, 0)], asynchronous=False)
+
+            self.repeat("offset commit of a member", commit)
+
     def transact(self, name: str, sends_offsets: bool) -> None:
         producer = Producer(self.settings | {"transactional.id": name})
         producer.init_transactions(TIMEOUT)
@@ -91,6 +102,7 @@ class Clients:
             lambda: self.produce("silent", 0),
             self.consume,
             self.commit,
+            self.commit_as_member,
             lambda: self.transact("transaction", False),
             lambda: self.transact("transaction with offsets", True),
         ]
@@ -125,7 +137,8 @@ def main() -> None:
         subprocess.run(["bash", "-ec", CERTIFICATE_RECIPE], cwd=directory, check=True, capture_output=True)
         cluster = stack.enter_context(closing(Cluster(args.sq, directory, TLS, listeners=("PLAINTEXT", "MUTUAL"))))
         cluster.form(3)
-        for topic, partitions in (("acked", args.partitions), ("silent", args.partitions), ("transactions", 12)):
+        topics = {"acked": args.partitions, "silent": args.partitions, "transactions": 12, "idle": 1}
+        for topic, partitions in topics.items():
             cluster.run("topic", "create", topic, f"--partitions={partitions}")
         addresses = (cluster.address(broker, "MUTUAL" if args.tls else "PLAINTEXT") for broker in cluster.live)
         settings = {"bootstrap.servers": ",".join(addresses)}

@@ -1,4 +1,4 @@
-//! Shortens a connection's long polls while its consumer validates a position.
+//! Shortens a connection's long polls while its consumer validates a position, or looks for its coordinator.
 //!
 //! After a leader change, a consumer sends `OffsetForLeaderEpoch` to the new leader, and adds the partition to
 //! its next fetch there. Each of those would otherwise wait for a fetch that lacks the partition.

@@ -95,7 +95,15 @@ impl Arrival {
         if !broker.meta.has(Feature::ForwardedRequests) {
             return None;
         }
-        let Move { to, epoch, .. } = self.next_coordinator(broker).await?;
+        let moved @ Move { to, epoch, .. } = self.next_coordinator(broker).await?;
+        // A consumer that is still here at the broker's exit waits longer than one that is refused.
+        let (now, is_consumer) = (broker.clock.now(), matches!(request.body, Body::Commit(_)));
+        if !moved.is_forwarded(now, broker.cluster()?.is_stopping() && !is_consumer) {
+            return None;
+        }
+        if is_consumer {
+            broker.forwarding.expect_client(now);
+        }
         let (to, call) = (
             BrokerId(to.cast_unsigned()),
             Call::new(request, epoch, self.number)?,
@@ -111,8 +119,7 @@ impl Arrival {
             let leaving = async { drop(self.current.wait_for(|now| *now != before).await) };
             timeout(clock, left, leaving).await;
         }
-        let moved = before.forward_target(*self.current.borrow())?;
-        (moved.is_forwarded(clock.now(), broker.cluster()?.is_stopping())).then_some(moved)
+        before.forward_target(*self.current.borrow())
     }
 }
 
