@@ -150,8 +150,8 @@ pub(crate) struct Inspector {
     pub(super) broker: Arc<Broker>,
     /// The last result and when it expires.
     usage: Arc<tokio::sync::Mutex<(Usage, Instant)>>,
-    /// The same for the lag of all groups.
-    lags: tokio::sync::Mutex<(Bytes, Instant)>,
+    /// The same for the lag of all groups, with the shards that it covers.
+    lags: tokio::sync::Mutex<(Bytes, Instant, BTreeSet<u32>)>,
     coordinator_queries: Semaphore,
     pub(super) group_pages: Semaphore,
     scanner: Scanner,
@@ -165,7 +165,7 @@ impl Inspector {
         let inspector = Arc::new(Self {
             broker: Arc::clone(broker),
             usage: Arc::new((Usage::default(), broker.clock.now()).into()),
-            lags: (Bytes::new(), broker.clock.now()).into(),
+            lags: (Bytes::new(), broker.clock.now(), BTreeSet::new()).into(),
             coordinator_queries: Semaphore::new(MAX_COORDINATOR_QUERIES),
             group_pages: Semaphore::new(MAX_GROUP_PAGES),
             scanner: Scanner::new(&broker.decoding),
@@ -271,7 +271,9 @@ impl Inspector {
     async fn local_lags(&self) -> Bytes {
         let (clock, mut cached) = (&self.broker.clock, self.lags.lock().await);
         let started = clock.now();
-        if started >= cached.1 {
+        // A listing from before a shard was loaded lacks its groups.
+        let shards = self.local_group_shards().await;
+        if started >= cached.1 || shards != cached.2 {
             let lags = encode(
                 &self
                     .broker
@@ -280,7 +282,7 @@ impl Inspector {
                     .await,
             );
             let reuse = (clock.now() - started) * LAG_REUSE_FACTOR;
-            *cached = (lags, clock.now() + reuse.min(MAX_LAG_REUSE));
+            *cached = (lags, clock.now() + reuse.min(MAX_LAG_REUSE), shards);
         }
         cached.0.clone()
     }
