@@ -79,7 +79,7 @@ pub(crate) struct Caller {
 impl Caller {
     /// Notes that the consumer validates a position or looks for its coordinator, which must not wait for its long poll.
     pub(crate) fn end_long_poll(&self, now: sq_sim::Instant) {
-        self.ahead.validation.begin(now);
+        self.ahead.short_polls.begin(now);
     }
 }
 

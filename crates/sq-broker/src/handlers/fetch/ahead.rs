@@ -15,7 +15,7 @@ use super::background::{BackgroundReads, Ready, size_bytes, top_up};
 use super::rack::Redirects;
 use super::request::ReadPosition;
 use super::session::SessionSlot;
-use super::validation::Validation;
+use super::short_polls::ShortPolls;
 use crate::lag::Fetcher;
 use crate::large_reads::LargeReads;
 
@@ -34,7 +34,7 @@ pub(crate) struct ReadAhead {
     pub(super) session: SessionSlot,
     pub(super) redirects: Redirects,
     pub(super) fetcher: OnceLock<Arc<Fetcher>>,
-    pub(in crate::handlers) validation: Validation,
+    pub(in crate::handlers) short_polls: ShortPolls,
 }
 
 /// Dropping this discards the result.

@@ -13,7 +13,7 @@ mod read;
 mod replicated;
 mod request;
 mod session;
-mod validation;
+mod short_polls;
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, PoisonError};
@@ -254,7 +254,7 @@ async fn serve(
     let (wakeups, background) = (Arc::clone(&partitions.wakeups), &caller.ahead.background);
     let mut hurry = caller.hurry.clone();
     let mut timer = std::pin::pin!(wait_out(broker, deadline));
-    let mut interruption = std::pin::pin!(caller.ahead.validation.interruption(&*broker.clock));
+    let mut interruption = std::pin::pin!(caller.ahead.short_polls.interruption(&*broker.clock));
     // Without a wait of its own, the fetch is one read that must not end early.
     let is_poll = !fetch.max_wait.is_zero();
     while !is_enough(fetch, &last) {

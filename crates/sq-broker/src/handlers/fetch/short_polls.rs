@@ -14,12 +14,12 @@ const LASTS: Duration = Duration::from_millis(100);
 const SHORT_POLL: Duration = Duration::from_millis(5);
 
 #[derive(Debug, Default)]
-pub(in crate::handlers) struct Validation {
+pub(in crate::handlers) struct ShortPolls {
     ends_at: Mutex<Option<Instant>>,
     began: Notify,
 }
 
-impl Validation {
+impl ShortPolls {
     pub(in crate::handlers) fn begin(&self, now: Instant) {
         *self.ends_at.lock() = Some(now + LASTS);
         self.began.notify_waiters();
