@@ -401,6 +401,24 @@ async fn the_refusals_of_a_failed_shard_do_not_wait_one_after_another() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn calls_to_a_silent_coordinator_do_not_wait_one_after_another() {
+    let cluster = Cluster::coordinated_by_one().await;
+    let client = &mut cluster.shared_client(1).await;
+    cluster.hand_over(Some(GROUPS_KIND), 2).await;
+    let hang = Fault::delay(Duration::from_mins(1)).on(&[OpKind::SyncData]);
+    cluster.disks[&2].inject(hang);
+    let began = SystemClock.now();
+    for offset in 0..5 {
+        client.send(8, &commit_of(offset)).await;
+    }
+    for _ in 0..5 {
+        let response = client.receive::<OffsetCommitRequest>(8).await;
+        assert_eq!(response.topics[0].partitions[0].error_code, NOT_COORDINATOR);
+    }
+    assert_eq!((SystemClock.now() - began).as_millis() / 100, 25);
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_what_a_user_may_commit_is_forwarded() {
     let settings = "transaction.log_partitions = 1
 security.authorization = true

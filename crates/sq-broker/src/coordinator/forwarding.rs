@@ -73,9 +73,16 @@ pub(crate) struct Move {
     pub(crate) at: Instant,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ClientKind {
+    Consumer,
+    Producer,
+}
+
 impl Move {
-    /// A stopping broker's exit sends a producer on without a refusal, so it forwards for those `until_exit`.
-    pub(crate) fn is_forwarded(self, now: Instant, until_exit: bool) -> bool {
+    /// A broker's exit sends a producer on without a refusal, but delays a consumer for longer than a refusal does.
+    pub(crate) fn is_forwarded(self, client: ClientKind, is_stopping: bool, now: Instant) -> bool {
+        let until_exit = is_stopping && client == ClientKind::Producer;
         now - self.at < if until_exit { ACCEPT_FOR } else { FORWARD_FOR }
     }
 }

@@ -21,8 +21,8 @@ use crate::model::leadership::partitions;
 use crate::model::messages::Call;
 use crate::model::segment::SegmentKey;
 
-/// The chart gives a broker 60 s. Forwarding, draining requests and closing can take 17 more.
-const LONGEST_WAIT: Duration = Duration::from_secs(40);
+/// The chart gives a broker 60 s. Forwarding, draining requests and closing can take 19 more.
+const LONGEST_WAIT: Duration = Duration::from_secs(38);
 const WITHOUT_PROGRESS: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(50);
 /// Added for each partition that is left, because each poll visits all of them.

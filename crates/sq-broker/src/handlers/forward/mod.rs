@@ -20,13 +20,13 @@ pub(super) use self::request::Body;
 use self::request::Request;
 use super::RequestContext;
 use crate::broker::Broker;
-use crate::coordinator::forwarding::{Location, Move};
+use crate::coordinator::forwarding::{ClientKind, Location, Move};
 
-/// Until this long after its arrival, a refused request waits to hear of the next coordinator. A connection awaits its
-/// responses one by one, so waits that began at each refusal would add up.
+// Both count from a request's arrival. A connection awaits its responses one by one, so other waits would add up.
+/// How long a refused request waits to hear of the next coordinator.
 const ELECTION_WAIT: Duration = Duration::from_secs(1);
 /// Longer than a new coordinator makes a request wait for its load or for the markers of the last transaction.
-const CALL_TIMEOUT: Duration = Duration::from_millis(2500);
+const FORWARD_TIMEOUT: Duration = Duration::from_millis(2500);
 /// The memory to decode and answer a forwarded request, for each of its bytes.
 const MEMORY_FACTOR: usize = 16;
 
@@ -96,19 +96,19 @@ impl Arrival {
             return None;
         }
         let moved @ Move { to, epoch, .. } = self.next_coordinator(broker).await?;
-        // A consumer that is still here at the broker's exit waits longer than one that is refused.
-        let (now, is_consumer) = (broker.clock.now(), matches!(request.body, Body::Commit(_)));
-        if !moved.is_forwarded(now, broker.cluster()?.is_stopping() && !is_consumer) {
+        let (now, client) = (broker.clock.now(), request.body.client());
+        let left = (self.at + FORWARD_TIMEOUT).saturating_duration_since(now);
+        if left.is_zero() || !moved.is_forwarded(client, broker.cluster()?.is_stopping(), now) {
             return None;
         }
-        if is_consumer {
+        if client == ClientKind::Consumer {
             broker.forwarding.expect_client(now);
         }
         let (to, call) = (
             BrokerId(to.cast_unsigned()),
             Call::new(request, epoch, self.number)?,
         );
-        let outcome = broker.meta.call(&SERVICE, to, &call, CALL_TIMEOUT).await;
+        let outcome = broker.meta.call(&SERVICE, to, &call, left).await;
         outcome.ok()?.fill(refusal)
     }
 

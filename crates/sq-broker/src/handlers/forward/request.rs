@@ -13,6 +13,7 @@ use sq_util::budget::MemoryPermit;
 
 use crate::broker::Broker;
 use crate::coordinator::ShardRoute;
+use crate::coordinator::forwarding::ClientKind;
 use crate::handlers::group;
 use crate::handlers::transaction::{self, offsets};
 
@@ -23,6 +24,15 @@ pub(crate) enum Body {
     End(Arc<kafka::EndTxnRequest>),
     CommitInTransaction(Arc<TxnOffsetCommitRequest>),
     Commit(Arc<kafka::OffsetCommitRequest>),
+}
+
+impl Body {
+    pub(super) fn client(&self) -> ClientKind {
+        match self {
+            Self::Commit(_) => ClientKind::Consumer,
+            _ => ClientKind::Producer,
+        }
+    }
 }
 
 /// A request that has been authorized, with what its handler needs of its connection.
