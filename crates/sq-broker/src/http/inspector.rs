@@ -146,12 +146,19 @@ pub(super) struct Usage {
     pub(super) topic_bytes: BTreeMap<String, u64>,
 }
 
+/// The lag of all groups.
+struct CachedLags {
+    encoded: Bytes,
+    expires_at: Instant,
+    /// Those that it covers. A listing from before a shard was loaded lacks its groups.
+    shards: BTreeSet<u32>,
+}
+
 pub(crate) struct Inspector {
     pub(super) broker: Arc<Broker>,
     /// The last result and when it expires.
     usage: Arc<tokio::sync::Mutex<(Usage, Instant)>>,
-    /// The same for the lag of all groups, with the shards that it covers.
-    lags: tokio::sync::Mutex<(Bytes, Instant, BTreeSet<u32>)>,
+    lags: tokio::sync::Mutex<Option<CachedLags>>,
     coordinator_queries: Semaphore,
     pub(super) group_pages: Semaphore,
     scanner: Scanner,
@@ -165,7 +172,7 @@ impl Inspector {
         let inspector = Arc::new(Self {
             broker: Arc::clone(broker),
             usage: Arc::new((Usage::default(), broker.clock.now()).into()),
-            lags: (Bytes::new(), broker.clock.now(), BTreeSet::new()).into(),
+            lags: None.into(),
             coordinator_queries: Semaphore::new(MAX_COORDINATOR_QUERIES),
             group_pages: Semaphore::new(MAX_GROUP_PAGES),
             scanner: Scanner::new(&broker.decoding),
@@ -270,21 +277,25 @@ impl Inspector {
 
     async fn local_lags(&self) -> Bytes {
         let (clock, mut cached) = (&self.broker.clock, self.lags.lock().await);
-        let started = clock.now();
-        // A listing from before a shard was loaded lacks its groups.
-        let shards = self.local_group_shards().await;
-        if started >= cached.1 || shards != cached.2 {
-            let lags = encode(
-                &self
-                    .broker
-                    .lag
-                    .measure(&self.local_groups(None).await)
-                    .await,
-            );
-            let reuse = (clock.now() - started) * LAG_REUSE_FACTOR;
-            *cached = (lags, clock.now() + reuse.min(MAX_LAG_REUSE), shards);
+        let last = cached.as_ref().filter(|last| clock.now() < last.expires_at);
+        let (_, led) = self.broker.coordinator.led_shards();
+        let shards = match last {
+            Some(last) if last.shards == led => led,
+            _ => self.local_group_shards().await,
+        };
+        if let Some(last) = last.filter(|last| last.shards == shards) {
+            return last.encoded.clone();
         }
-        cached.0.clone()
+        let started = clock.now();
+        let groups = self.local_groups(None).await;
+        let encoded = encode(&self.broker.lag.measure(&groups).await);
+        let reuse = (clock.now() - started) * LAG_REUSE_FACTOR;
+        *cached = Some(CachedLags {
+            encoded: encoded.clone(),
+            expires_at: clock.now() + reuse.min(MAX_LAG_REUSE),
+            shards,
+        });
+        encoded
     }
 
     async fn local_group_shards(&self) -> BTreeSet<u32> {
