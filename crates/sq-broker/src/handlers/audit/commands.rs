@@ -1,5 +1,7 @@
 //! What each of sq's own commands changes. As for the APIs, no match has a default arm.
 
+use std::collections::BTreeMap;
+
 use sq_protocol::admin::cluster::{AdminCommand as A, ClusterAdminResponse};
 use sq_protocol::admin::damage::{DamageCommand, DamageReport};
 use sq_protocol::admin::mirror::{MirrorAction, MirrorCommand, PromotionStep};
@@ -132,6 +134,7 @@ pub(super) fn change(command: &A) -> Option<Change> {
     Some(Change {
         action,
         resources: vec![name],
+        partitions: BTreeMap::new(),
         aspect: Aspect::Other(kind),
         command: Some(Command {
             options,

@@ -15,6 +15,7 @@ mod requests;
 mod responses;
 mod values;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use sq_protocol::table::{AnyRequest, AnyResponse};
@@ -31,6 +32,8 @@ struct Change {
     action: &'static str,
     /// By name. They all have the aspect.
     resources: Vec<String>,
+    /// By topic. Only those that the request names are read, because a topic may have thousands.
+    partitions: BTreeMap<String, BTreeSet<i32>>,
     aspect: Aspect,
     /// The options of an admin command.
     command: Option<commands::Command>,
@@ -56,7 +59,7 @@ pub(crate) async fn begin(
     let reading = Box::pin(async move {
         change.resources.sort_unstable();
         change.resources.dedup();
-        let before = change.aspect.read_all(broker, &change.resources).await;
+        let before = change.read_values(broker).await;
         // Every transactional producer starts that way, and changes nothing of note unless it aborts.
         let is_idle =
             matches!(change.aspect, Aspect::OpenTransaction) && before.iter().all(Values::is_empty);
@@ -91,14 +94,8 @@ impl Audit {
     }
 
     async fn finish(mut self: Box<Self>, response: AnyResponse) -> AnyResponse {
-        let Change {
-            resources,
-            aspect,
-            command,
-            ..
-        } = &self.change;
-        let outcomes = Outcomes::of(&response, command.as_ref());
-        let after = aspect.read_all(&self.broker, resources).await;
+        let outcomes = Outcomes::of(&response, self.change.command.as_ref());
+        let after = self.change.read_values(&self.broker).await;
         let before = std::mem::take(&mut self.before);
         for ((name, old), new) in self.change.resources.iter().zip(before).zip(after) {
             self.write(

@@ -1,5 +1,7 @@
 //! What each API changes. The match has no default arm, so an API without a decision does not compile.
 
+use std::collections::BTreeMap;
+
 use sq_meta::TopicId;
 use sq_protocol::table::AnyRequest as R;
 use sq_security::Session;
@@ -20,9 +22,27 @@ fn of<'a>(
     Change {
         action,
         resources,
+        partitions: BTreeMap::new(),
         aspect,
         command: None,
     }
+}
+
+fn of_partitions<'a>(
+    action: &'static str,
+    aspect: Aspect,
+    topics: impl Iterator<Item = (&'a str, Vec<i32>)>,
+) -> Change {
+    let mut change = of(action, aspect, []);
+    for (name, partitions) in topics {
+        change.resources.push(name.to_owned());
+        change
+            .partitions
+            .entry(name.to_owned())
+            .or_default()
+            .extend(partitions);
+    }
+    change
 }
 
 fn in_handler(action: &'static str) -> Change {
@@ -55,6 +75,14 @@ pub(super) fn change(
             $list.iter().map(|item| item.$name.as_str())
         };
     }
+    macro_rules! partitions {
+        ($topics:expr) => {
+            $topics.iter().map(|topic| {
+                let indexes = topic.partitions.iter().map(|p| p.partition_index);
+                (topic.name.as_str(), indexes.collect())
+            })
+        };
+    }
     Some(match request {
         R::CreateTopics(r) if r.validate_only => return None,
         R::CreatePartitions(r) if r.validate_only => return None,
@@ -80,12 +108,15 @@ pub(super) fn change(
         R::IncrementalAlterConfigs(r) => {
             configs(r.resources.iter().map(|r| (r.resource_type, r.resource_name.as_str())))
         }
-        R::DeleteRecords(r) => of("delete records", Aspect::Starts, names!(r.topics, name)),
+        R::DeleteRecords(r) => of_partitions("delete records", Aspect::Starts, partitions!(r.topics)),
         R::AlterPartitionReassignments(r) => {
-            of("reassign partitions", Aspect::Replicas, names!(r.topics, name))
+            of_partitions("reassign partitions", Aspect::Replicas, partitions!(r.topics))
         }
         R::ElectLeaders(r) => match &r.topic_partitions {
-            Some(topics) => of("elect leaders", Aspect::Leaders, names!(topics, topic)),
+            Some(topics) => {
+                let named = topics.iter().map(|t| (t.topic.as_str(), t.partitions.clone()));
+                of_partitions("elect leaders", Aspect::Leaders, named)
+            }
             None => of("elect leaders", Aspect::Other("cluster"), [""]),
         },
         R::WriteTxnMarkers(r) => {

@@ -7,6 +7,7 @@ use sq_meta::{PartitionId, TopicId};
 use sq_protocol::table::AnyResponse;
 use sq_sim::CollectMap;
 
+use super::Change;
 use crate::broker::Broker;
 use crate::topics::Topic;
 
@@ -43,17 +44,20 @@ impl Aspect {
             Self::Other(kind) => kind,
         }
     }
+}
 
-    pub(super) async fn read_all(self, broker: &Broker, names: &[String]) -> Vec<Values> {
+impl Change {
+    /// The values of each resource.
+    pub(super) async fn read_values(&self, broker: &Broker) -> Vec<Values> {
         let mut all = Vec::new();
-        for name in names {
-            all.push(if matches!(self, Self::Group) {
+        for name in &self.resources {
+            all.push(if matches!(self.aspect, Aspect::Group) {
                 let id = name.clone();
                 let queued = broker
                     .coordinator
                     .submit(name, move |groups, cx| groups.positions(cx, &id));
                 queued.await.response().await.unwrap_or_default()
-            } else if matches!(self, Self::OpenTransaction) {
+            } else if matches!(self.aspect, Aspect::OpenTransaction) {
                 let record = broker.transactions.describe(name).await.ok().flatten();
                 let open = record
                     .filter(|record| record.phase() == Phase::Ongoing)
@@ -68,39 +72,46 @@ impl Aspect {
         all
     }
 
-    fn of_topic(self, broker: &Broker, topic: &Topic) -> Values {
+    fn of_topic(&self, broker: &Broker, topic: &Topic) -> Values {
         let (record, state) = (&topic.record, broker.meta.applied());
         let by_partition = |value: &dyn Fn(PartitionId) -> Option<String>| {
-            let ids = (0..record.partitions).map(|partition| PartitionId {
+            let named = self
+                .partitions
+                .get(record.name.as_str())
+                .into_iter()
+                .flatten();
+            let ids = named.map(|index| PartitionId {
                 topic: record.id,
-                partition,
+                partition: index.cast_unsigned(),
             });
             ids.filter_map(|id| Some((id.partition.to_string(), value(id)?)))
                 .collect_map()
         };
-        match self {
-            Self::Topic => {
+        match self.aspect {
+            Aspect::Topic => {
                 let mut values = record.configs.clone();
                 values.insert("id".to_owned(), record.id.to_string());
                 values.insert("partitions".to_owned(), record.partitions.to_string());
                 values
             }
-            Self::Starts => by_partition(&|id| {
+            Aspect::Starts => by_partition(&|id| {
                 let reader = topic
                     .partition(id.partition.cast_signed())?
                     .try_readable()
                     .ok()?;
                 Some(reader.start_offset().to_string())
             }),
-            Self::Replicas => by_partition(&|id| {
+            Aspect::Replicas => by_partition(&|id| {
                 let brokers = state.assignment(id)?.order();
                 Some(format!(
                     "{:?}",
                     brokers.iter().map(|id| id.0).collect::<Vec<_>>()
                 ))
             }),
-            Self::Leaders => by_partition(&|id| Some(state.partition(id)?.leader.to_string())),
-            Self::Group | Self::OpenTransaction | Self::Other(_) | Self::InHandler => Values::new(),
+            Aspect::Leaders => by_partition(&|id| Some(state.partition(id)?.leader.to_string())),
+            Aspect::Group | Aspect::OpenTransaction | Aspect::Other(_) | Aspect::InHandler => {
+                Values::new()
+            }
         }
     }
 }
@@ -149,4 +160,50 @@ pub(super) fn differences(mut old: Values, mut new: Values) -> (String, String) 
         shorten(pairs.join(" "))
     };
     (join(old), join(new))
+}
+
+#[cfg(test)]
+mod tests {
+    use kafka_protocol::messages::DeleteRecordsRequest;
+    use kafka_protocol::messages::delete_records_request::{
+        DeleteRecordsPartition, DeleteRecordsTopic,
+    };
+    use sq_protocol::table::AnyRequest;
+    use sq_security::Session;
+    use sq_sim::VirtualClock;
+
+    use super::super::requests;
+    use crate::handlers::text;
+    use crate::testing::{block_on, broker, disk, new_topic};
+    use crate::topics::NewTopic;
+
+    #[test]
+    fn only_the_partitions_of_a_request_are_read() {
+        block_on(async {
+            let broker = broker(&disk(1).await, &VirtualClock::new(), |_| {}).await;
+            let topic = NewTopic {
+                partitions: 3,
+                ..new_topic("t")
+            };
+            let topic = broker.topics.create(topic).await.unwrap();
+            for partition in topic.partitions() {
+                partition.wait_readable().await.unwrap();
+            }
+            let named =
+                [-1, 1, 3].map(|n| DeleteRecordsPartition::default().with_partition_index(n));
+            let topic = DeleteRecordsTopic::default()
+                .with_name(text("t").into())
+                .with_partitions(named.into());
+            let request = DeleteRecordsRequest::default().with_topics(vec![topic]);
+            let session = Session::anonymous(([127, 0, 0, 1], 1).into());
+            let change = requests::change(
+                &broker,
+                &session,
+                false,
+                &AnyRequest::DeleteRecords(request),
+            );
+            let values = change.unwrap().read_values(&broker).await;
+            assert_eq!(values, [[("1".into(), "0".into())].into()]);
+        });
+    }
 }
