@@ -116,10 +116,10 @@ impl Pending {
         writes
     }
 
-    /// Writes everything held. The caller syncs the file.
+    /// Writes everything held through the page cache, where a log's recovery then finds it. The caller syncs the file.
     pub(super) async fn write_unsynced(&self, file: &dyn FileHandle) -> io::Result<()> {
         for (range, data) in self.writes(0..self.end) {
-            file.write_direct_at(range.start, &data).await?;
+            file.write_at(range.start, &data).await?;
         }
         Ok(())
     }
