@@ -8,6 +8,7 @@ mod open;
 mod raft_engine;
 mod read;
 mod roll;
+mod rolling;
 mod sq;
 mod subject;
 mod turning;
@@ -63,15 +64,18 @@ enum Job {
     Roll,
     /// Sequential read.
     Read,
+    /// Appends and reads through sq-roll's `RollingLog`.
+    Rolling,
 }
 
 impl Job {
-    const ALL: [Self; 5] = [
+    const ALL: [Self; 6] = [
         Self::Appends,
         Self::Fair,
         Self::Open,
         Self::Roll,
         Self::Read,
+        Self::Rolling,
     ];
 }
 
@@ -98,6 +102,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         Job::Open => open::STEPS * rounds as u64,
         Job::Roll => roll::STEPS * rounds as u64,
         Job::Read => read::STEPS * rounds as u64,
+        Job::Rolling => rolling::STEPS * rounds as u64,
     });
     let bench = Bench {
         run: Run::new(args.dir.clone(), steps.sum())?,
@@ -115,6 +120,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
             Job::Open => open::run(&bench, &mut table)?,
             Job::Roll => roll::run(&bench, &mut table)?,
             Job::Read => read::run(&bench, &mut table)?,
+            Job::Rolling => rolling::run(&bench, &mut table)?,
         }
     }
     let load = bench.run.finish()?;
