@@ -34,6 +34,7 @@ NOT_QUEUED = {
     "install",
     "make_fixtures",
     "reference",
+    "command_speed",
     "lag_speed",
     "mirror_speed",
     "quotas_and_racks_speed",
