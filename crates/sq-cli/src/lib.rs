@@ -27,6 +27,7 @@ pub mod flags;
 mod fuzz;
 mod group;
 mod holds;
+mod log_offsets;
 mod man_pages;
 mod mirror;
 pub mod output;

@@ -9,6 +9,9 @@ use sq_protocol::admin::rolls::{DescribeRollsRequest, HANDOVER, MOST_ROLLS, Roll
 use super::cluster_client::{Broker, ClusterClient, Route, TopicError, accepted, topic_name};
 use super::output::{Cell, Format, FormatFlag, Table};
 
+/// Together they fit a socket's buffer.
+const PIPELINED_REQUESTS: usize = 64;
+
 const PLAIN_HEADER: &str = "partition\tswitched ms\tend\ttrigger\tbytes\tsoft mark bytes\t\
     soft mark before\tasked before\tready before\tsealed after\toverrun\twaited\t\
     producer gap\ttail gap\tusual gap\tfrom\tto\n";
@@ -70,22 +73,23 @@ impl RollCommand {
         } = self;
         let mut client = ClusterClient::connect(&broker).await?;
         let partitions = if let Some(partition) = partition {
-            vec![partition]
+            vec![(&*name, partition)]
         } else {
             let all = client.topic(&name, false).await?.partitions;
-            all.iter().map(|p| p.partition_index).collect()
+            all.iter().map(|p| (&*name, p.partition_index)).collect()
         };
         let mut rolls = Vec::new();
         let mut refused = Ok(());
-        for partition in partitions {
-            let request = DescribeRollsRequest {
+        for group in client.by_leader(&partitions, PIPELINED_REQUESTS).await {
+            let requests = group.iter().map(|&(_, partition)| DescribeRollsRequest {
                 topic: topic_name(&name),
                 partition,
                 most: last,
-            };
+            });
+            let requests = Vec::from_iter(requests);
+            let route = Route::Leader(&name, group.first().map_or(0, |(_, index)| *index));
             // Errors are not retried: each offline partition would cost the whole timeout.
-            let route = Route::Leader(&name, partition);
-            let answer = match client.call(route, 0, &request, |_| 0).await {
+            let answers = match client.pipeline(route, 0, &requests, &|_| 0).await {
                 Err(error @ TopicError::Refused { .. }) => {
                     refused = refused.and(Err(error));
                     continue;
@@ -94,16 +98,16 @@ impl RollCommand {
                     refused = Err(error);
                     break;
                 }
-                Ok(answer) => answer,
+                Ok(answers) => answers,
             };
-            // A partition that fails to open must not hide the others.
-            refused = refused.and(accepted(
-                &format!("{name}/{partition}"),
-                answer.error_code,
-                None,
-            ));
-            rolls.extend(answer.rolls.into_iter().map(|roll| (partition, roll)));
+            for ((_, partition), answer) in group.into_iter().zip(answers) {
+                // A partition that fails to open must not hide the others.
+                let subject = format!("{name}/{partition}");
+                refused = refused.and(accepted(&subject, answer.error_code, None));
+                rolls.extend(answer.rolls.into_iter().map(|roll| (partition, roll)));
+            }
         }
+        rolls.sort_by_key(|(partition, _)| *partition);
         let text = match format {
             Format::Plain => PLAIN_HEADER.to_owned() + &all_columns(&rolls).tab_separated(),
             Format::Terminal => main_columns(&rolls).render(format),

@@ -5,6 +5,7 @@
 //! 3. After a transient failure it forgets all leaders, backs off and starts again, until the timeout.
 
 use std::collections::BTreeMap;
+use std::slice;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -14,6 +15,7 @@ use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use kafka_protocol::messages::{FindCoordinatorRequest, MetadataRequest, MetadataResponse};
 use kafka_protocol::protocol::Request;
 use sq_config::HostPort;
+use sq_macros::boxed;
 use sq_sim::Instant;
 
 use crate::bootstrap::{Config, ConfigSource, connect_to_any};
@@ -61,8 +63,6 @@ pub struct ClusterClient {
     brokers: BTreeMap<i32, HostPort>,
     leaders: BTreeMap<(String, i32), i32>,
     partition_counts: BTreeMap<String, i32>,
-    /// Results of [`Self::look_up_time`] that are not used yet, by topic, partition and time.
-    pub(crate) looked_up: BTreeMap<(String, i32, i64), i64>,
 }
 
 impl ClusterClient {
@@ -87,7 +87,6 @@ impl ClusterClient {
                 brokers: BTreeMap::new(),
                 leaders: BTreeMap::new(),
                 partition_counts: BTreeMap::new(),
-                looked_up: BTreeMap::new(),
             })
         })
     }
@@ -133,9 +132,22 @@ impl ClusterClient {
         request: &R,
         error_code: impl Fn(&R::Response) -> i16 + Sync,
     ) -> Result<R::Response, TopicError> {
-        let mut call = TypedCall::new(request, &error_code);
+        let responses = self.pipeline(route, version, slice::from_ref(request), &error_code);
+        first("the result", responses.await?)
+    }
+
+    /// Like [`Self::call`], but sends all requests before it reads a response. Either the requests or the responses
+    /// must therefore fit a socket's buffer. If the first error is transient, all requests are sent again.
+    pub async fn pipeline<R: Request<Response: Send> + Sync>(
+        &mut self,
+        route: Route<'_>,
+        version: i16,
+        requests: &[R],
+        error_code: &(dyn Fn(&R::Response) -> i16 + Sync),
+    ) -> Result<Vec<R::Response>, TopicError> {
+        let mut call = TypedCall::new(requests, error_code);
         self.send_with_retries(route, version, &mut call).await?;
-        first("the result", call.response)
+        Ok(call.responses)
     }
 
     fn send_with_retries<'a>(
@@ -215,6 +227,28 @@ impl ClusterClient {
     /// A partition's leader according to the latest metadata.
     pub fn cached_leader(&self, topic: &str, partition: i32) -> Option<i32> {
         self.leaders.get(&(topic.to_owned(), partition)).copied()
+    }
+
+    /// Splits `partitions` into groups of at most `size` that have the same leader.
+    #[boxed]
+    pub async fn by_leader<'a>(
+        &mut self,
+        partitions: &[(&'a str, i32)],
+        size: usize,
+    ) -> Vec<Vec<(&'a str, i32)>> {
+        let mut all = BTreeMap::<_, Vec<_>>::new();
+        for of_topic in partitions.chunk_by(|a, b| a.0 == b.0) {
+            if let Some(&(topic, index)) = of_topic.first() {
+                // A request for the partition reports the error.
+                let _ = self.resolve(Route::Leader(topic, index), false).await;
+            }
+            for &(topic, index) in of_topic {
+                let leader = self.cached_leader(topic, index);
+                all.entry(leader).or_default().push((topic, index));
+            }
+        }
+        let groups = all.values().flat_map(|led| led.chunks(size));
+        groups.map(<[_]>::to_vec).collect()
     }
 
     /// A topic's number of partitions according to the latest metadata.
@@ -299,9 +333,9 @@ impl ClusterClient {
         version: i16,
         request: &R,
     ) -> Result<R::Response, TopicError> {
-        let mut call = TypedCall::new(request, &|_| 0);
+        let mut call = TypedCall::new(slice::from_ref(request), &|_| 0);
         self.send(self.current.clone(), version, &mut call).await?;
-        first("the result", call.response)
+        first("the result", call.responses)
     }
 
     async fn send(

@@ -1,6 +1,6 @@
 //! Requests and responses as frames: a length, a header and a body.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::messages::{RequestHeader, ResponseHeader};
 use kafka_protocol::protocol::{
@@ -83,36 +83,40 @@ fn check_header(response: &mut Bytes, header_version: i16, correlation_id: i32) 
     Ok(())
 }
 
-/// A request of any type, and the place for its response.
+/// Pipelined requests of any one type, and the place for their responses.
 pub(crate) trait Call: Send {
     fn api(&self) -> Api;
 
+    /// Begins an attempt, and returns the number of requests.
+    fn begin(&mut self) -> usize;
+
     fn encode(
         &self,
+        index: usize,
         version: i16,
         correlation_id: i32,
         client_id: &'static str,
     ) -> Result<BytesMut>;
 
-    /// Decodes and keeps the response, and returns its error code.
+    /// Decodes and keeps the next response, and returns its error code.
     fn accept(&mut self, response: Bytes, version: i16, correlation_id: i32) -> Result<i16>;
 }
 
 pub(crate) struct TypedCall<'a, R: Request> {
-    request: &'a R,
+    requests: &'a [R],
     error_code: &'a (dyn Fn(&R::Response) -> i16 + Sync),
-    pub(crate) response: Option<R::Response>,
+    pub(crate) responses: Vec<R::Response>,
 }
 
 impl<'a, R: Request> TypedCall<'a, R> {
     pub(crate) fn new(
-        request: &'a R,
+        requests: &'a [R],
         error_code: &'a (dyn Fn(&R::Response) -> i16 + Sync),
     ) -> Self {
         Self {
-            request,
+            requests,
             error_code,
-            response: None,
+            responses: Vec::new(),
         }
     }
 }
@@ -122,17 +126,24 @@ impl<R: Request<Response: Send> + Sync> Call for TypedCall<'_, R> {
         Api::of::<R>()
     }
 
+    fn begin(&mut self) -> usize {
+        self.responses.clear();
+        self.requests.len()
+    }
+
     fn encode(
         &self,
+        index: usize,
         version: i16,
         correlation_id: i32,
         client_id: &'static str,
     ) -> Result<BytesMut> {
-        encode(self.request, version, correlation_id, client_id)
+        let request = self.requests.get(index).context("no such request")?;
+        encode(request, version, correlation_id, client_id)
     }
 
     fn accept(&mut self, response: Bytes, version: i16, correlation_id: i32) -> Result<i16> {
         let response = decode::<R>(response, version, correlation_id)?;
-        Ok((self.error_code)(self.response.insert(response)))
+        Ok((self.error_code)(self.responses.push_mut(response)))
     }
 }

@@ -1,4 +1,4 @@
-//! A connection to one broker, with one request in flight.
+//! A connection to one broker, with one call in flight.
 //!
 //! 1. The client opens the transport and asks for the broker's API versions.
 //! 2. If it has a login, it names the SASL mechanism and exchanges messages until both sides are done.
@@ -134,7 +134,7 @@ impl Connection {
         self.round_trip(request, version).await
     }
 
-    /// Sends a request in at most `max_version`, and returns the response's error code.
+    /// Sends the requests in at most `max_version`, and returns the first error code of their responses.
     pub(crate) async fn send(
         &mut self,
         call: &mut dyn Call,
@@ -142,11 +142,20 @@ impl Connection {
     ) -> Result<i16, ClientError> {
         self.prepare(call.api()).await?;
         let version = self.negotiate(call.api())?.min(max_version);
-        let id = self.next_correlation_id();
-        let frame = call.encode(version, id, self.dialer.client_id);
-        let response = self.exchange(frame, call.api().key, version).await?;
-        call.accept(response, version, id)
-            .map_err(|error| self.not_kafka(&error))
+        let mut ids = Vec::new();
+        for index in 0..call.begin() {
+            let id = *ids.push_mut(self.next_correlation_id());
+            let frame = call.encode(index, version, id, self.dialer.client_id);
+            self.write(frame).await?;
+        }
+        let mut first_error = None;
+        for id in ids {
+            let response = self.read(call.api().key, version).await?;
+            let code = call.accept(response, version, id);
+            let code = code.map_err(|error| self.not_kafka(&error))?;
+            first_error = first_error.or((code != 0).then_some(code));
+        }
+        Ok(first_error.unwrap_or(0))
     }
 
     fn renew_session(&mut self) -> BoxFuture<'_, Result<(), ClientError>> {
@@ -250,7 +259,8 @@ impl Connection {
     ) -> Result<R::Response, ClientError> {
         let id = self.next_correlation_id();
         let frame = codec::encode(request, version, id, self.dialer.client_id);
-        let response = self.exchange(frame, R::KEY, version).await?;
+        self.write(frame).await?;
+        let response = self.read(R::KEY, version).await?;
         codec::decode::<R>(response, version, id).map_err(|error| self.not_kafka(&error))
     }
 
@@ -259,17 +269,20 @@ impl Connection {
         self.correlation_id
     }
 
-    fn exchange(
-        &mut self,
-        frame: anyhow::Result<BytesMut>,
-        api_key: i16,
-        version: i16,
-    ) -> BoxFuture<'_, Result<Bytes, ClientError>> {
+    fn write(&mut self, frame: anyhow::Result<BytesMut>) -> BoxFuture<'_, Result<(), ClientError>> {
         Box::pin(async move {
             let frame = frame.map_err(|error| self.not_kafka(&error))?;
             let broker = self.transport.broker.clone();
-            let exchange = self.transport.exchange(&frame);
-            let response = self.dialer.within_timeout(&broker, exchange).await?;
+            let writing = self.transport.write(&frame);
+            self.dialer.within_timeout(&broker, writing).await
+        })
+    }
+
+    fn read(&mut self, api_key: i16, version: i16) -> BoxFuture<'_, Result<Bytes, ClientError>> {
+        Box::pin(async move {
+            let broker = self.transport.broker.clone();
+            let reading = self.transport.read();
+            let response = self.dialer.within_timeout(&broker, reading).await?;
             if self.dialer.checks_responses {
                 let checked = schema::check_response(&response, api_key, version);
                 checked.map_err(|error| self.not_kafka(&error))?;

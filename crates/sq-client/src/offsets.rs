@@ -5,60 +5,17 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result};
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::ListOffsetsResponse;
+use sq_macros::boxed;
 
 use crate::cluster::{ClusterClient, Route};
 use crate::error::check;
-use crate::request::{Isolation, list_offsets};
+use crate::request::{Isolation, list_offsets, list_offsets_in};
 
 /// The lookups by time in one request: as many as a broker runs at once.
-const LOOKUPS_PER_REQUEST: usize = 32;
+const SEARCHES_PER_REQUEST: usize = 32;
+const LOOKUPS_PER_REQUEST: usize = 2000;
 
 impl ClusterClient {
-    /// Looks up a time in many partitions at once, ahead of [`Self::list_offset`], because each may
-    /// need a download from the bucket. That call asks again about a partition without a match, and
-    /// reports any error.
-    pub async fn look_up_time(&mut self, partitions: Vec<(&str, i32)>, timestamp: i64) {
-        if partitions.len() < 2 {
-            return;
-        }
-        let mut by_leader = BTreeMap::<_, Vec<_>>::new();
-        for (topic, partition) in partitions {
-            let route = Route::Leader(topic, partition);
-            if Box::pin(self.resolve(route, false)).await.is_ok() {
-                let leader = self.cached_leader(topic, partition);
-                by_leader
-                    .entry((leader, topic))
-                    .or_default()
-                    .push(partition);
-            }
-        }
-        let timed_out = |response: &ListOffsetsResponse| {
-            let all = response.topics.iter().flat_map(|topic| &topic.partitions);
-            let mut codes = all.map(|partition| partition.error_code);
-            let found = codes.find(|code| *code == ResponseError::RequestTimedOut.code());
-            found.unwrap_or(0)
-        };
-        for ((_, topic), partitions) in by_leader {
-            for chunk in partitions.chunks(LOOKUPS_PER_REQUEST) {
-                let request = list_offsets(topic, chunk, timestamp);
-                let route = Route::Leader(topic, chunk.first().copied().unwrap_or(0));
-                // The downloads share the link, so together they get the time that each would have had.
-                let timeout = self.dialer.timeout;
-                self.dialer.timeout *= u32::try_from(chunk.len()).unwrap_or(1);
-                let response = self.call(route, 7, &request, timed_out).await;
-                self.dialer.timeout = timeout;
-                let Ok(response) = response else {
-                    return;
-                };
-                let all = response.topics.iter().flat_map(|topic| &topic.partitions);
-                for found in all.filter(|p| p.error_code == 0 && p.offset >= 0) {
-                    let key = (topic.to_owned(), found.partition_index, timestamp);
-                    self.looked_up.insert(key, found.offset);
-                }
-            }
-        }
-    }
-
     /// The first offset at or after `timestamp`; -2 asks for the log start and -1 for its end.
     pub async fn list_offset(
         &mut self,
@@ -66,26 +23,85 @@ impl ClusterClient {
         partition: i32,
         timestamp: i64,
     ) -> Result<i64> {
-        if let Some(offset) = self
-            .looked_up
-            .remove(&(topic.to_owned(), partition, timestamp))
-        {
-            return Ok(offset);
-        }
-        self.list_offset_with(Isolation::ReadUncommitted, topic, partition, timestamp)
+        self.list_offset_with(Isolation::ReadUncommitted, (topic, partition), timestamp)
             .await
     }
 
+    /// Like [`Self::list_offset`], with few requests for many partitions. The offsets are in the order of `partitions`.
     /// For committed reads, a partition ends at its last stable offset.
-    pub async fn list_offset_with(
+    #[boxed]
+    pub async fn list_offsets(
         &mut self,
-        isolation: impl Into<Isolation>,
-        topic: &str,
-        partition: i32,
+        isolation: Isolation,
+        partitions: &[(&str, i32)],
+        timestamp: i64,
+    ) -> Result<Vec<i64>> {
+        let size = match timestamp {
+            0.. => SEARCHES_PER_REQUEST,
+            _ => LOOKUPS_PER_REQUEST,
+        };
+        let mut found = BTreeMap::new();
+        for group in self.by_leader(partitions, size).await {
+            let Some(response) = self.list_together(isolation, &group, timestamp).await? else {
+                continue;
+            };
+            for topic in response.topics {
+                for p in topic.partitions.iter().filter(|p| p.error_code == 0) {
+                    found.insert((topic.name.to_string(), p.partition_index), p.offset);
+                }
+            }
+        }
+        let mut offsets = Vec::new();
+        for &partition @ (topic, index) in partitions {
+            offsets.push(match found.get(&(topic.to_owned(), index)) {
+                Some(offset) => *offset,
+                // This follows a moved leader, and reports any other error.
+                None => (self.list_offset_with(isolation, partition, timestamp)).await?,
+            });
+        }
+        Ok(offsets)
+    }
+
+    /// Asks the leader of `group`, if that has several partitions.
+    async fn list_together(
+        &mut self,
+        isolation: Isolation,
+        group: &[(&str, i32)],
+        timestamp: i64,
+    ) -> Result<Option<ListOffsetsResponse>> {
+        let [(topic, routed), _, ..] = *group else {
+            return Ok(None);
+        };
+        let topics = group.chunk_by(|a, b| a.0 == b.0).filter_map(|of_topic| {
+            let indexes = of_topic.iter().map(|(_, index)| *index);
+            Some((of_topic.first()?.0, indexes.collect()))
+        });
+        let request = list_offsets_in(&Vec::from_iter(topics), timestamp)
+            .with_isolation_level(isolation as i8);
+        let timed_out = |response: &ListOffsetsResponse| {
+            let all = response.topics.iter().flat_map(|topic| &topic.partitions);
+            let mut codes = all.map(|partition| partition.error_code);
+            let found = codes.find(|code| *code == ResponseError::RequestTimedOut.code());
+            found.unwrap_or(0)
+        };
+        let (route, timeout) = (Route::Leader(topic, routed), self.dialer.timeout);
+        if timestamp >= 0 {
+            // Downloads from the bucket share the link, so together they get the time that each would have had.
+            self.dialer.timeout *= u32::try_from(group.len())?;
+        }
+        let response = self.call(route, 7, &request, timed_out).await;
+        self.dialer.timeout = timeout;
+        Ok(Some(response?))
+    }
+
+    async fn list_offset_with(
+        &mut self,
+        isolation: Isolation,
+        (topic, partition): (&str, i32),
         timestamp: i64,
     ) -> Result<i64> {
-        let request = list_offsets(topic, &[partition], timestamp)
-            .with_isolation_level(isolation.into() as i8);
+        let request =
+            list_offsets(topic, &[partition], timestamp).with_isolation_level(isolation as i8);
         let result = |r: &ListOffsetsResponse| r.topics.first()?.partitions.first().cloned();
         let code = |r: &ListOffsetsResponse| result(r).map_or(0, |p| p.error_code);
         let response = self

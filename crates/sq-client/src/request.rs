@@ -14,6 +14,9 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 
+/// The timestamps that ask for a partition's start and end offsets.
+pub const EARLIEST: i64 = -2;
+pub const LATEST: i64 = -1;
 /// The timestamp that asks for the offset below which only the bucket has a partition's records.
 pub const EARLIEST_LOCAL: i64 = -4;
 

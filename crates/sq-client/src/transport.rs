@@ -24,7 +24,7 @@ pub struct Dialer {
     pub clock: Arc<dyn Clock>,
     pub credentials: Credentials,
     pub client_id: &'static str,
-    /// The limit for a name lookup, for connecting and for each request.
+    /// The limit for a name lookup, for connecting, for sending a request and for its response.
     pub timeout: Duration,
     /// Whether responses are checked against a schema, which bounds the memory that decoding takes. It allows only the
     /// APIs and versions that have one.
@@ -114,33 +114,39 @@ impl Transport {
         })
     }
 
-    /// Sends an encoded request, and returns the response without its length prefix.
-    pub async fn exchange(&mut self, frame: &[u8]) -> Result<Bytes, ClientError> {
-        let response = self.write_and_read(frame).await;
-        let broker = || self.broker.clone();
-        match response {
+    /// Sends an encoded request.
+    pub async fn write(&mut self, frame: &[u8]) -> Result<(), ClientError> {
+        let stream = self.stream.get_mut();
+        let written = async {
+            stream.write_all(frame).await?;
+            stream.flush().await
+        };
+        written.await.map_err(|error| self.failed(error.into()))
+    }
+
+    /// The next response, without its length prefix.
+    pub async fn read(&mut self) -> Result<Bytes, ClientError> {
+        let stream = self.stream.get_mut();
+        match read_frame(stream, &mut self.received, self.max_response_bytes).await {
             Ok(Some(response)) => Ok(response),
-            Ok(None) => Err(ClientError::Closed { broker: broker() }),
-            Err(source) => Err(ClientError::Connection {
-                broker: broker(),
-                source,
+            Ok(None) => Err(ClientError::Closed {
+                broker: self.broker.clone(),
             }),
+            Err(error) => Err(self.failed(error)),
         }
     }
 
-    async fn write_and_read(&mut self, frame: &[u8]) -> Result<Option<Bytes>, FrameError> {
-        let stream = self.stream.get_mut();
-        stream.write_all(frame).await?;
-        stream.flush().await?;
-        let response = read_frame(stream, &mut self.received, self.max_response_bytes).await;
-        response.map_err(|error| match error {
+    fn failed(&self, error: FrameError) -> ClientError {
+        let source = match error {
             // A TLS alert record.
             _ if matches!(*self.received, [0x15, 3, _, 0, 2, ..]) => {
                 io::Error::other("this is a TLS listener; set --tls or --tls-ca").into()
             }
-            // In TLS 1.3, a rejected client certificate shows at the first read.
+            // In TLS 1.3, a rejected client certificate shows only after the handshake.
             FrameError::Io(error) => tls::explain(error).into(),
             other => other,
-        })
+        };
+        let broker = self.broker.clone();
+        ClientError::Connection { broker, source }
     }
 }

@@ -3,6 +3,8 @@
 
 mod compression;
 mod copying;
+mod relay;
+mod round_trips;
 mod schemas;
 mod selection;
 mod several;

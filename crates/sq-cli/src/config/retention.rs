@@ -8,6 +8,7 @@ use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::describe_configs_response::DescribeConfigsResourceResult as Setting;
 use kafka_protocol::messages::metadata_response::MetadataResponsePartition as Partition;
 use kafka_protocol::messages::{DescribeConfigsRequest, DescribeLogDirsRequest};
+use sq_client::request::{EARLIEST, LATEST};
 use sq_config::{Settings, dynamic};
 use sq_sim::{Clock, SystemClock};
 
@@ -16,7 +17,7 @@ use crate::cluster_client::{ClusterClient, Route, check, text};
 use crate::confirm::{needs_yes, shorter_window};
 use crate::group::survey;
 use crate::output::{Cell, Format, Table, note};
-use crate::topic::{EARLIEST, LATEST, SET_FOR_TOPIC, TOPIC};
+use crate::topic::{SET_FOR_TOPIC, TOPIC};
 
 /// The topic settings whose defaults are watched.
 const LIMITS: [&str; 2] = ["retention.ms", "retention.bytes"];

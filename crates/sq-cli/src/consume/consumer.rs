@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use kafka_protocol::messages::fetch_response::PartitionData;
+use sq_client::request::LATEST;
 use sq_sim::{Clock, SystemClock};
 
 use super::fetch::Fetch;
@@ -19,7 +20,6 @@ use super::visible::Visible;
 use super::{ConsumeArgs, Partition, damage};
 use crate::cluster_client::ClusterClient;
 use crate::output::note;
-use crate::topic::LATEST;
 
 /// How often `--follow` checks for added partitions.
 const METADATA_INTERVAL: Duration = Duration::from_secs(2);
@@ -147,10 +147,10 @@ impl<'a> Consumer<'a> {
     /// Ends each partition where it is now, since an idle one never gets a record past the stop time.
     async fn stop_following(&mut self) -> Result<()> {
         self.is_following = false;
-        let (client, isolation) = (&mut self.client, self.args.isolation);
-        for (&(topic, index), unread) in &mut self.unread {
-            let end = client.list_offset_with(isolation, topic, index, LATEST);
-            unread.end = end.await?.min(unread.end);
+        let partitions = Vec::from_iter(self.unread.keys().copied());
+        let ends = (self.client).list_offsets(self.args.isolation.into(), &partitions, LATEST);
+        for (unread, end) in self.unread.values_mut().zip(ends.await?) {
+            unread.end = end.min(unread.end);
         }
         self.add_partitions(Position::Earliest).await.map(drop)
     }

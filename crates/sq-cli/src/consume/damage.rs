@@ -4,11 +4,11 @@ use std::ops::Range;
 
 use anyhow::{Result, bail};
 use kafka_protocol::ResponseError;
+use sq_client::request::LATEST;
 use sq_sim::{Clock, SystemClock};
 
 use super::fetch::Fetch;
 use crate::cluster_client::{ClusterClient, Isolation, check};
-use crate::topic::LATEST;
 
 pub(super) fn is_damage(code: i16) -> bool {
     code == ResponseError::CorruptMessage.code()

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
 use anyhow::{Result, ensure};
+use sq_client::request::LATEST;
 
 use super::fetch::Fetch;
 use super::group::Group;
@@ -11,8 +12,8 @@ use super::position::{Position, is_future};
 use super::visible::Visible;
 use super::{ConsumeArgs, Partition, damage};
 use crate::cluster_client::{ClusterClient, Isolation, TopicError, quoted};
+use crate::log_offsets::{self, LogOffsets};
 use crate::output::note;
-use crate::topic::{EARLIEST, LATEST};
 
 pub(super) struct Planner<'c, 'a> {
     pub(super) client: &'c mut ClusterClient,
@@ -46,18 +47,28 @@ impl<'a> Planner<'_, 'a> {
         let mut added = self.partitions().await?;
         added.retain(|partition| !unread.contains_key(partition));
         self.findings.partitions = added.len();
-        let mut unplaced = added.clone();
+        let mut resumed = Vec::new();
         if let Some(group) = &mut self.group
             && !added.is_empty()
         {
             group.load(self.client, &added).await?;
-            unplaced.retain(|partition| !group.offsets.contains_key(partition));
+            resumed.extend(added.extract_if(.., |partition| group.offsets.contains_key(partition)));
         }
-        if let Position::Timestamp(ms) = self.from {
-            self.client.look_up_time(unplaced, ms).await;
-        }
-        for partition in added {
-            unread.insert(partition, self.range(partition).await?);
+        let time_ms = match self.from {
+            Position::Timestamp(ms) => Some(ms),
+            _ => None,
+        };
+        for (partitions, time_ms) in [(resumed, None), (added, time_ms)] {
+            let logs = log_offsets::list(self.client, &partitions, time_ms).await?;
+            let ends = match self.args.isolation {
+                Isolation::ReadUncommitted => logs.iter().map(|log| log.end).collect(),
+                level @ Isolation::ReadCommitted => {
+                    (self.client.list_offsets(level.into(), &partitions, LATEST)).await?
+                }
+            };
+            for ((partition, log), end) in partitions.into_iter().zip(logs).zip(ends) {
+                unread.insert(partition, self.range(partition, log, end).await?);
+            }
         }
         Ok(self.findings)
     }
@@ -77,21 +88,18 @@ impl<'a> Planner<'_, 'a> {
         Ok(all)
     }
 
-    /// The offsets of a partition to print.
-    async fn range(&mut self, partition @ (topic, index): Partition<'a>) -> Result<Range<i64>> {
-        let client = &mut *self.client;
-        let earliest = client.list_offset(topic, index, EARLIEST).await?;
-        let latest = client.list_offset(topic, index, LATEST).await?;
-        let end = match self.args.isolation {
-            Isolation::ReadUncommitted => latest,
-            level @ Isolation::ReadCommitted => {
-                client.list_offset_with(level, topic, index, LATEST).await?
-            }
-        };
+    /// The offsets of a partition to print. It is readable up to `end`.
+    async fn range(
+        &mut self,
+        partition @ (topic, index): Partition<'a>,
+        log: LogOffsets,
+        end: i64,
+    ) -> Result<Range<i64>> {
+        let (earliest, latest) = (log.start, log.end);
         let readable = earliest..end.max(earliest);
         let start = match self.committed(partition, earliest..latest)? {
             Some(offset) => offset,
-            None => self.start(partition, readable.clone(), latest).await?,
+            None => self.start(partition, readable.clone(), log).await?,
         };
         let stop = match self.args.until {
             None | Some(Position::Timestamp(_)) => i64::MAX,
@@ -157,21 +165,18 @@ impl<'a> Planner<'_, 'a> {
         &mut self,
         partition @ (topic, index): Partition<'a>,
         readable: Range<i64>,
-        latest: i64,
+        log: LogOffsets,
     ) -> Result<i64> {
-        let earliest = readable.start;
+        let (earliest, latest) = (log.start, log.end);
         Ok(match self.from {
             Position::Earliest => earliest,
             Position::BeforeEnd(records) => {
                 self.start_of_last(records, partition, readable).await?
             }
-            Position::Timestamp(ms) => match self.client.list_offset(topic, index, ms).await? {
-                ..0 => {
-                    self.findings.before_start_time += 1;
-                    latest
-                }
-                offset => offset,
-            },
+            Position::Timestamp(_) => {
+                self.findings.before_start_time += usize::from(log.at_time.is_none());
+                log.at_time.unwrap_or(latest)
+            }
             Position::Offset(offset) => {
                 ensure!(
                     (earliest..=latest).contains(&offset),

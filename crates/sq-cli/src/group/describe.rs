@@ -10,12 +10,13 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use serde_json::json;
+use sq_client::request::LATEST;
 use sq_coordinator::group::GroupSummary;
 use sq_protocol::admin::cluster::admin;
 use sq_protocol::admin::lag::{GroupLag, LagTotals, Obstacle};
 use sq_sim::{Clock, SystemClock};
 
-use super::{LATEST, UnknownGroup, check_group, committed_offsets, lag, share, survey};
+use super::{UnknownGroup, check_group, committed_offsets, lag, share, survey};
 use crate::cluster_client::{ClusterClient, Route, text};
 use crate::output::{Cell, Format, Table, note};
 use crate::suggestion::with_flags_on_all;

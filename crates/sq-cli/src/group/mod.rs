@@ -27,10 +27,6 @@ use super::cluster_client::{Broker, ClusterClient, Route, check, text};
 use super::output::{Format, FormatFlag};
 use super::{confirm, several};
 
-/// `ListOffsets` timestamps for the start and the end of a partition.
-const EARLIEST: i64 = -2;
-const LATEST: i64 = -1;
-
 /// Values by topic name and partition.
 type ByPartition<T> = BTreeMap<(String, i32), T>;
 

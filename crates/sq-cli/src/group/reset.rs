@@ -10,10 +10,9 @@ use kafka_protocol::messages::offset_commit_request::{
 use kafka_protocol::messages::{OffsetCommitRequest, OffsetCommitResponse};
 use sq_protocol::admin::undo::{PURPOSE_RESET, PURPOSE_TAG};
 
-use super::{
-    ByPartition, EARLIEST, LATEST, check_group, committed_offsets, share, suggest_if_unknown,
-};
+use super::{ByPartition, check_group, committed_offsets, share, suggest_if_unknown};
 use crate::cluster_client::{Broker, ClusterClient, Route, text, topic_name};
+use crate::log_offsets::{self, LogOffsets};
 use crate::output::{Format, Table, note};
 
 /// Arguments of `sq group reset`.
@@ -76,13 +75,11 @@ impl ResetArgs {
         };
         let (mut rows, mut offsets) = (Vec::new(), ByPartition::new());
         let partitions = self.partitions(client, &committed).await?;
-        if let Some(timestamp) = self.position.to_timestamp {
-            let all = partitions.iter().map(|(topic, index)| (&**topic, *index));
-            client.look_up_time(all.collect(), timestamp).await;
-        }
-        for key @ (topic, index) in &partitions {
+        let all = Vec::from_iter(partitions.iter().map(|(topic, index)| (&**topic, *index)));
+        let logs = log_offsets::list(client, &all, self.position.to_timestamp).await?;
+        for (key @ (topic, index), log) in partitions.iter().zip(logs) {
             let old = committed.get(key).copied();
-            let new = self.position.resolve(client, topic, *index, old).await?;
+            let new = self.position.resolve(topic, *index, log, old)?;
             rows.push([
                 topic.as_str().into(),
                 (*index).into(),
@@ -136,18 +133,16 @@ impl ResetArgs {
 }
 
 impl Position {
-    async fn resolve(
+    fn resolve(
         &self,
-        client: &mut ClusterClient,
         topic: &str,
         index: i32,
+        log: LogOffsets,
         committed: Option<i64>,
     ) -> Result<i64> {
-        let start = client.list_offset(topic, index, EARLIEST).await?;
-        let end = client.list_offset(topic, index, LATEST).await?;
-        let wanted = if let Some(timestamp) = self.to_timestamp {
-            let found = client.list_offset(topic, index, timestamp).await?;
-            if found < 0 { end } else { found }
+        let LogOffsets { start, end, .. } = log;
+        let wanted = if self.to_timestamp.is_some() {
+            log.at_time.map_or(end, |offset| offset.min(end))
         } else if let Some(shift) = self.shift_by {
             let missing = || format!("{topic}/{index} has no committed offset to shift");
             committed.with_context(missing)?.saturating_add(shift)

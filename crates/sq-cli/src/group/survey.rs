@@ -9,11 +9,12 @@ use kafka_protocol::messages::{
     ConsumerGroupDescribeRequest, DescribeGroupsRequest, ListGroupsRequest, OffsetFetchRequest,
     OffsetFetchResponse,
 };
+use sq_client::request::{EARLIEST, LATEST};
 use sq_coordinator::group::embedded::CONSUMER;
 use sq_coordinator::group::{GroupSummary, SHARE};
 use sq_coordinator::lag::LogRanges;
 
-use super::{EARLIEST, LATEST, share};
+use super::share;
 use crate::cluster_client::{ClusterClient, Route, check};
 
 const GROUPS_PER_REQUEST: usize = 100;

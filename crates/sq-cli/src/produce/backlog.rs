@@ -23,7 +23,8 @@ pub(super) struct Batch {
 /// Consecutive lines. None of the next chunk is sent before all of these are stored.
 #[derive(Default)]
 pub(super) struct Chunk {
-    pub(super) batches: BTreeMap<i32, Batch>,
+    /// By partition, in order.
+    pub(super) batches: BTreeMap<i32, Vec<Batch>>,
     bytes: usize,
     is_closed: bool,
 }
@@ -71,13 +72,17 @@ impl OpenChunk<'_> {
         now_ms: i64,
     ) {
         let chunk = &mut *self.chunk;
-        let Batch { records, lines } = chunk.batches.entry(partition).or_default();
+        let batches = chunk.batches.entry(partition).or_default();
+        let Batch { records, lines } = match batches.last_mut() {
+            Some(last) if last.records.size_bytes() < BATCH_BYTES => last,
+            _ => batches.push_mut(Batch::default()),
+        };
         let (key, value) = (record.key.as_deref(), record.value.as_deref());
         let (before, timestamp_ms) = (records.size_bytes(), record.timestamp_ms.unwrap_or(now_ms));
         records.push(timestamp_ms, key, value, &record.headers);
         lines.push(line);
         chunk.bytes += records.size_bytes() - before;
-        if records.size_bytes() >= BATCH_BYTES || chunk.bytes >= CHUNK_BYTES {
+        if chunk.bytes >= CHUNK_BYTES {
             self.close();
         }
     }

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, ensure};
 use bytes::Bytes;
 use kafka_protocol::error::ResponseError::{
-    self, InvalidRecord, InvalidTimestamp, InvalidTopicException, MessageTooLarge, PolicyViolation,
-    TopicAuthorizationFailed,
+    self, InvalidRecord, InvalidTimestamp, InvalidTopicException, MessageTooLarge,
+    OutOfOrderSequenceNumber, PolicyViolation, TopicAuthorizationFailed,
 };
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_protocol::messages::produce_response::PartitionProduceResponse;
@@ -17,6 +17,9 @@ use super::backlog::{Batch, Chunk};
 use super::resume::Position;
 use crate::cluster_client::{ClusterClient, CommandError, Route, check, topic_name};
 
+/// A broker recognizes a retry of this many batches of a partition.
+const MAX_IN_FLIGHT: usize = 5;
+
 /// An idempotent producer, so that retries store no duplicates.
 pub(super) struct Producer<'a> {
     client: ClusterClient,
@@ -26,6 +29,9 @@ pub(super) struct Producer<'a> {
     pending: BTreeMap<i32, Vec<Encoded>>,
     /// The highest line that is stored, or may be.
     last_sent: u64,
+    /// The bytes that may be pipelined: twice what the broker has just taken without throttling. A throttle is not
+    /// seen while requests are being sent, so it must end before their timeout.
+    window_bytes: usize,
     pub(super) id: i64,
     epoch: i16,
     sequences: BTreeMap<i32, i32>,
@@ -84,6 +90,7 @@ impl<'a> Producer<'a> {
             compression,
             pending: BTreeMap::new(),
             last_sent: 0,
+            window_bytes: 0,
             id: response.producer_id.0,
             epoch: response.producer_epoch,
             sequences: BTreeMap::new(),
@@ -95,13 +102,14 @@ impl<'a> Producer<'a> {
         let lines = chunk
             .batches
             .values()
-            .filter_map(|batch| batch.lines.first());
+            .filter_map(|batches| batches.first()?.lines.first());
         let start = lines.min().copied().unwrap_or(Position::START);
-        for (partition, batch) in chunk.batches {
-            let encoded = self
-                .number(partition, batch)
-                .map_err(|error| (error, start))?;
-            self.pending.insert(partition, vec![encoded]);
+        for (partition, batches) in chunk.batches {
+            let encoded = batches.into_iter().map(|b| self.number(partition, b));
+            let encoded: Result<Vec<_>, _> = encoded.collect();
+            let mut encoded = encoded.map_err(|error| (error, start))?;
+            encoded.reverse();
+            self.pending.insert(partition, encoded);
         }
         self.flush().await.map_err(|error| {
             let lines = self
@@ -171,7 +179,7 @@ impl<'a> Producer<'a> {
         Ok(())
     }
 
-    /// Sends one request for partitions of one leader. Those that fail stay pending.
+    /// Sends one request with the first batch of each of one leader's partitions. Those that fail stay pending.
     async fn send_together(&mut self, partitions: &[i32]) -> Result<(), CommandError> {
         let (mut batches, mut last_lines) = (Vec::new(), BTreeMap::new());
         for partition in partitions {
@@ -180,10 +188,10 @@ impl<'a> Producer<'a> {
                 last_lines.insert(*partition, batch.last_line());
             }
         }
-        let results = self.send_batches(batches).await;
+        let results = self.send_requests(&[batches]).await;
         for result in results.iter().flatten() {
             if result.error_code == 0 {
-                self.pending.remove(&result.index);
+                self.pending.get_mut(&result.index).and_then(Vec::pop);
             } else if is_refused(result.error_code) {
                 last_lines.remove(&result.index);
             }
@@ -207,6 +215,10 @@ impl<'a> Producer<'a> {
                 batches.splice(batches.len() - 1.., halves);
                 continue;
             }
+            if let in_flight @ 2.. = self.in_flight(batches, max_records) {
+                self.send_pipelined(partition, batches, in_flight).await?;
+                continue;
+            }
             let stored = self.last_sent;
             self.last_sent = stored.max(batch.last_line());
             let mut result = self.send_batch(partition, &batch.compressed).await?;
@@ -226,6 +238,37 @@ impl<'a> Producer<'a> {
             batches.pop();
         }
         Ok(())
+    }
+
+    /// How many of the next batches may be pipelined. Their sequences keep a broker from storing one after a refusal,
+    /// but only once it knows the producer.
+    fn in_flight(&self, batches: &[Encoded], max_records: usize) -> usize {
+        let mut bytes = 0;
+        let next = batches.iter().rev().take(MAX_IN_FLIGHT);
+        let next = next.take_while(|batch| {
+            bytes += batch.compressed.len();
+            batch.sequence != 0 && batch.lines.len() <= max_records && bytes <= self.window_bytes
+        });
+        next.count()
+    }
+
+    /// Sends the next `count` batches, and removes those before the first failure.
+    async fn send_pipelined(
+        &mut self,
+        partition: i32,
+        batches: &mut Vec<Encoded>,
+        count: usize,
+    ) -> Result<(), CommandError> {
+        let sent = || batches.iter().rev().take(count);
+        let requests = sent().map(|batch| vec![(partition, batch.compressed.clone())]);
+        let results = self.send_requests(&Vec::from_iter(requests)).await;
+        let mut codes = results.iter().flatten().map(|result| result.error_code);
+        let acknowledged = codes.clone().take_while(|code| *code == 0).count();
+        let is_unstored = |code| is_refused(code) || code == OutOfOrderSequenceNumber.code();
+        let in_doubt = sent().filter(|_| !codes.next().is_some_and(is_unstored));
+        self.last_sent = (in_doubt.map(Encoded::last_line)).fold(self.last_sent, u64::max);
+        batches.truncate(batches.len() - acknowledged);
+        results.map(drop)
     }
 
     fn check(
@@ -253,28 +296,18 @@ impl<'a> Producer<'a> {
         partition: i32,
         batch: &Bytes,
     ) -> Result<PartitionProduceResponse, CommandError> {
-        let mut results = self.send_batches(vec![(partition, batch.clone())]).await?;
+        let request = vec![(partition, batch.clone())];
+        let mut results = self.send_requests(&[request]).await?;
         results.pop().context("empty Produce response")
     }
 
-    /// Routes and retries the request for its first partition.
-    async fn send_batches(
+    /// Each request has batches by partition. They are routed and retried for the first partition.
+    async fn send_requests(
         &mut self,
-        batches: Vec<(i32, Bytes)>,
+        requests: &[Vec<(i32, Bytes)>],
     ) -> Result<Vec<PartitionProduceResponse>, CommandError> {
-        let routed = batches.first().map_or(0, |(partition, _)| *partition);
-        let data = batches.into_iter().map(|(partition, batch)| {
-            PartitionProduceData::default()
-                .with_index(partition)
-                .with_records(Some(batch))
-        });
-        let data = TopicProduceData::default()
-            .with_name(topic_name(self.topic))
-            .with_partition_data(data.collect());
-        let request = ProduceRequest::default()
-            .with_acks(-1)
-            .with_timeout_ms(self.client.timeout_ms())
-            .with_topic_data(vec![data]);
+        let batches = || requests.iter().flatten();
+        let routed = batches().next().map_or(0, |(partition, _)| *partition);
         let code = |response: &ProduceResponse| {
             let mut results = response
                 .responses
@@ -284,12 +317,35 @@ impl<'a> Producer<'a> {
                 .find(|p| p.index == routed)
                 .map_or(0, |p| p.error_code)
         };
-        let mut response = self
-            .client
-            .call(Route::Leader(self.topic, routed), 9, &request, code)
-            .await?;
-        self.client.allow_for_throttle(response.throttle_time_ms);
-        let topic = response.responses.pop();
-        Ok(topic.map_or_default(|t| t.partition_responses))
+        let requests = Vec::from_iter(requests.iter().map(|batches| self.request(batches)));
+        let route = Route::Leader(self.topic, routed);
+        let responses = self.client.pipeline(route, 9, &requests, &code).await?;
+        let throttle_ms = responses.iter().map(|r| r.throttle_time_ms).max();
+        self.client.allow_for_throttle(throttle_ms.unwrap_or(0));
+        let topics = responses.into_iter().flat_map(|r| r.responses);
+        let results = Vec::from_iter(topics.flat_map(|t| t.partition_responses));
+        ensure!(
+            results.len() == batches().count(),
+            "the Produce response has other partitions than its request"
+        );
+        let is_clear = throttle_ms <= Some(0) && results.iter().all(|p| p.error_code == 0);
+        let bytes: usize = batches().map(|(_, batch)| batch.len()).sum();
+        self.window_bytes = if is_clear { 2 * bytes } else { 0 };
+        Ok(results)
+    }
+
+    fn request(&self, batches: &[(i32, Bytes)]) -> ProduceRequest {
+        let data = batches.iter().map(|(partition, batch)| {
+            PartitionProduceData::default()
+                .with_index(*partition)
+                .with_records(Some(batch.clone()))
+        });
+        let data = TopicProduceData::default()
+            .with_name(topic_name(self.topic))
+            .with_partition_data(data.collect());
+        ProduceRequest::default()
+            .with_acks(-1)
+            .with_timeout_ms(self.client.timeout_ms())
+            .with_topic_data(vec![data])
     }
 }

@@ -39,10 +39,6 @@ pub(crate) use describe::settings;
 use trim::TrimArgs;
 use {delete::DeleteTopicArgs, purge::PurgeArgs, undo::UndoArgs};
 
-/// `ListOffsets` timestamps for the start and the end of a partition.
-pub(crate) const EARLIEST: i64 = -2;
-pub(crate) const LATEST: i64 = -1;
-
 /// The `ConfigResource` type of a topic.
 pub(crate) const TOPIC: i8 = 2;
 

@@ -1,7 +1,8 @@
 //! `sq topic trim`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
+use std::slice;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{Args, value_parser};
@@ -9,16 +10,21 @@ use kafka_protocol::ResponseError;
 use kafka_protocol::messages::delete_records_request::{
     DeleteRecordsPartition, DeleteRecordsTopic,
 };
+use kafka_protocol::messages::delete_records_response::DeleteRecordsPartitionResult;
 use kafka_protocol::messages::{DeleteRecordsRequest, DeleteRecordsResponse};
 use serde_json::json;
 use sq_protocol::admin::damage::damage_command;
 use sq_protocol::admin::failure::Kind;
 use sq_sim::{Clock, SystemClock};
 
-use super::{EARLIEST, LATEST, undo};
+use super::undo;
 use crate::admin::call_admin;
-use crate::cluster_client::{Broker, ClusterClient, Route, check, topic_name};
+use crate::cluster_client::{Broker, ClusterClient, Route, check, is_transient, topic_name};
+use crate::log_offsets::{self, LogOffsets};
 use crate::output::{Format, FormatFlag, Table, note};
+
+/// The broker's audit line has room for the offsets of this many.
+const TRIMS_PER_REQUEST: usize = 256;
 
 /// Arguments of `sq topic trim`.
 #[derive(Clone, Debug, Args)]
@@ -68,6 +74,7 @@ impl TrimArgs {
         let context = self.broker.context();
         let mut done = Vec::new();
         let result = self.execute(&mut done).await;
+        done.sort_by_key(|trim| trim.partition);
         let report = (!done.is_empty()).then(|| self.report(&done));
         context
             .finish(report.unwrap_or_default().as_bytes(), result)
@@ -82,23 +89,26 @@ impl TrimArgs {
         );
         let client = &mut ClusterClient::connect(&self.broker).await?;
         let partitions = self.partitions(client).await?;
-        if let Some(ms) = self.bound.before_time {
-            let all = partitions.iter().map(|index| (&*self.topic, *index));
-            client.look_up_time(all.collect(), ms).await;
-        }
+        let partitions = Vec::from_iter(partitions.into_iter().map(|index| (&*self.topic, index)));
         // Plan every partition first, so that a mistake in one deletes nothing.
-        let mut planned = Vec::new();
-        for partition in partitions {
-            planned.push(self.plan(client, partition).await?);
+        let logs = log_offsets::list(client, &partitions, self.bound.before_time).await?;
+        let mut planned = BTreeMap::new();
+        for ((_, index), log) in partitions.into_iter().zip(logs) {
+            planned.insert(index, self.plan(index, log)?);
         }
-        if !self.bound.all && planned.iter().all(|trim| trim.new_start == trim.old_start) {
+        if !self.bound.all
+            && planned
+                .values()
+                .all(|trim| trim.new_start == trim.old_start)
+        {
             note("warning: no record is before that offset or time, so there is nothing to trim");
         }
-        for mut trim in planned {
-            if self.yes && trim.new_start > trim.old_start {
-                trim.new_start = self.delete(client, &trim).await?;
-            }
-            done.push(trim);
+        let kept = planned.extract_if(.., |_, trim| !self.yes || trim.new_start == trim.old_start);
+        done.extend(kept.map(|(_, trim)| trim));
+        let partitions = Vec::from_iter(planned.keys().map(|index| (&*self.topic, *index)));
+        for group in client.by_leader(&partitions, TRIMS_PER_REQUEST).await {
+            let trims = group.iter().filter_map(|(_, index)| planned.remove(index));
+            self.delete_all(client, trims.collect(), done).await?;
         }
         if self.yes {
             self.suggest_undo(client, done).await;
@@ -158,18 +168,10 @@ impl TrimArgs {
         Ok((0..count).collect())
     }
 
-    async fn plan(&self, client: &mut ClusterClient, partition: i32) -> Result<Trim> {
-        let topic = &self.topic;
-        let old_start = client.list_offset(topic, partition, EARLIEST).await?;
-        // The end is read before the time lookup, so that a record appended meanwhile stays.
-        let end = client.list_offset(topic, partition, LATEST).await?;
-        let wanted = match self.bound.before_time {
-            Some(ms) => match client.list_offset(topic, partition, ms).await? {
-                ..0 => end,
-                offset => offset.min(end),
-            },
-            None => self.bound.before_offset.unwrap_or(end),
-        };
+    fn plan(&self, partition: i32, log: LogOffsets) -> Result<Trim> {
+        let (topic, old_start, end) = (&self.topic, log.start, log.end);
+        let at_time = log.at_time.map(|offset| offset.min(end));
+        let wanted = at_time.or(self.bound.before_offset).unwrap_or(end);
         ensure!(
             wanted <= end,
             "{topic}/{partition}: offset {wanted} is past the end ({end}); nothing was deleted"
@@ -182,23 +184,69 @@ impl TrimArgs {
         })
     }
 
-    /// Returns the new log start offset.
-    async fn delete(&self, client: &mut ClusterClient, trim: &Trim) -> Result<i64> {
-        let (topic, partition) = (&self.topic, trim.partition);
-        let wanted = DeleteRecordsPartition::default()
-            .with_partition_index(partition)
-            .with_offset(trim.new_start);
+    /// Trims partitions of one leader, and adds each to `done` once it is trimmed.
+    async fn delete_all(
+        &self,
+        client: &mut ClusterClient,
+        trims: Vec<Trim>,
+        done: &mut Vec<Trim>,
+    ) -> Result<()> {
+        let results = self.send(client, &trims).await.inspect_err(|_| {
+            note("warning: partitions that are not listed may have been trimmed too; the command without --yes shows what is left");
+        })?;
+        let routed = trims.first().map(|trim| trim.partition);
+        let mut answered = Vec::from_iter(trims.into_iter().zip(results));
+        // A failure must not hide the partitions that the same request has trimmed.
+        answered.sort_by_key(|(_, result)| result.error_code != 0);
+        for (mut trim, mut result) in answered {
+            if is_transient(result.error_code) && routed != Some(trim.partition) {
+                let again = self.send(client, slice::from_ref(&trim)).await?.pop();
+                result = again.unwrap_or(result);
+            }
+            trim.new_start = self.finish(client, &trim, &result).await?;
+            done.push(trim);
+        }
+        Ok(())
+    }
+
+    /// Returns a result for each trim. The request is routed and retried for the first.
+    async fn send(
+        &self,
+        client: &mut ClusterClient,
+        trims: &[Trim],
+    ) -> Result<Vec<DeleteRecordsPartitionResult>> {
+        let wanted = trims.iter().map(|trim| {
+            DeleteRecordsPartition::default()
+                .with_partition_index(trim.partition)
+                .with_offset(trim.new_start)
+        });
         let wanted = DeleteRecordsTopic::default()
-            .with_name(topic_name(topic))
-            .with_partitions(vec![wanted]);
+            .with_name(topic_name(&self.topic))
+            .with_partitions(wanted.collect());
         let request = DeleteRecordsRequest::default()
             .with_topics(vec![wanted])
             .with_timeout_ms(client.timeout_ms());
-        let result = |r: &DeleteRecordsResponse| r.topics.first()?.partitions.first().cloned();
-        let code = |r: &DeleteRecordsResponse| result(r).map_or(0, |p| p.error_code);
-        let route = Route::Leader(topic, partition);
+        let result = |response: &DeleteRecordsResponse, partition: i32| {
+            let mut all = response.topics.iter().flat_map(|topic| &topic.partitions);
+            all.find(|p| p.partition_index == partition).cloned()
+        };
+        let routed = trims.first().map_or(0, |trim| trim.partition);
+        let code = |r: &DeleteRecordsResponse| result(r, routed).map_or(0, |p| p.error_code);
+        let route = Route::Leader(&self.topic, routed);
         let response = client.call(route, 2, &request, code).await?;
-        let result = result(&response).context("empty DeleteRecords response")?;
+        let results = trims.iter().map(|trim| result(&response, trim.partition));
+        let results: Option<_> = results.collect();
+        results.context("the DeleteRecords response lacks a partition")
+    }
+
+    /// Returns the new log start offset.
+    async fn finish(
+        &self,
+        client: &mut ClusterClient,
+        trim: &Trim,
+        result: &DeleteRecordsPartitionResult,
+    ) -> Result<i64> {
+        let (topic, partition) = (&self.topic, trim.partition);
         if result.error_code == ResponseError::PolicyViolation.code() {
             let command = damage_command::Trim {
                 topic: topic.clone(),

@@ -7,9 +7,9 @@ use kafka_protocol::ResponseError;
 use kafka_protocol::messages::DescribeLogDirsRequest;
 use kafka_protocol::messages::describe_log_dirs_request::DescribableLogDirTopic;
 use kafka_protocol::messages::metadata_response::MetadataResponsePartition;
+use sq_client::request::{EARLIEST, LATEST};
 use sq_protocol::admin::lag::GroupLag;
 
-use super::{EARLIEST, LATEST};
 use crate::cluster_client::{ClusterClient, Route, TopicError, check, topic_name};
 use crate::context::Context;
 use crate::group::{lag, survey};

@@ -78,20 +78,19 @@ async fn describe_topic(
     only: Option<i32>,
     format: Format,
 ) -> Result<String> {
-    let mut all = Vec::new();
-    if let Some(partition) = only {
-        all = producers::describe(client, topic, partition).await?;
-    } else {
+    let mut partitions = Vec::from_iter(only);
+    if only.is_none() {
         for partition in client.topic(topic, false).await?.partitions {
             let index = partition.partition_index;
             // An offline partition should not hide the others.
             if partition.leader_id.0 < 0 {
                 tracing::warn!("{topic}/{index} has no leader and is left out");
             } else {
-                all.extend(producers::describe(client, topic, index).await?);
+                partitions.push(index);
             }
         }
     }
+    let mut all = producers::describe_all(client, topic, &partitions).await?;
     producers::mark_hanging(client, topic, &mut all).await?;
     let rows = all.iter().map(|producer| {
         let state = &producer.state;

@@ -1,17 +1,20 @@
 //! What a partition's leader knows about its producers, checked against the coordinators.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, bail};
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::describe_producers_request::TopicRequest;
-use kafka_protocol::messages::describe_producers_response::ProducerState;
+use kafka_protocol::messages::describe_producers_response::{PartitionResponse, ProducerState};
 use kafka_protocol::messages::{
     DescribeProducersRequest, DescribeProducersResponse, ListTransactionsRequest,
 };
 
 use super::coordinator::{self, Listed};
-use crate::cluster_client::{ClusterClient, Route, check, topic_name};
+use crate::cluster_client::{ClusterClient, Route, check, is_transient, topic_name};
+
+/// Each may have thousands of producers.
+const PARTITIONS_PER_REQUEST: usize = 64;
 
 /// A producer of one partition.
 pub(super) struct Producer {
@@ -35,19 +38,57 @@ pub(super) async fn describe(
     topic: &str,
     partition: i32,
 ) -> Result<Vec<Producer>> {
+    let result = send(client, topic, vec![partition]).await?.pop();
+    producers_in(topic, result.context("empty DescribeProducers response")?)
+}
+
+/// Like [`describe`], with few requests for many partitions.
+pub(super) async fn describe_all(
+    client: &mut ClusterClient,
+    topic: &str,
+    partitions: &[i32],
+) -> Result<Vec<Producer>> {
+    let named = Vec::from_iter(partitions.iter().map(|index| (topic, *index)));
+    let (mut answered, mut all) = (BTreeMap::new(), Vec::new());
+    for group in client.by_leader(&named, PARTITIONS_PER_REQUEST).await {
+        let indexes = group.into_iter().map(|(_, index)| index);
+        let results = send(client, topic, indexes.collect()).await?;
+        let results = results.into_iter().filter(|p| !is_transient(p.error_code));
+        answered.extend(results.map(|result| (result.partition_index, result)));
+    }
+    for partition in partitions {
+        all.extend(match answered.remove(partition) {
+            Some(result) => producers_in(topic, result)?,
+            None => describe(client, topic, *partition).await?,
+        });
+    }
+    Ok(all)
+}
+
+/// The request is routed and retried for the first partition.
+async fn send(
+    client: &mut ClusterClient,
+    topic: &str,
+    partitions: Vec<i32>,
+) -> Result<Vec<PartitionResponse>> {
+    let routed = partitions.first().copied().unwrap_or(0);
     let wanted = TopicRequest::default()
         .with_name(topic_name(topic))
-        .with_partition_indexes(vec![partition]);
+        .with_partition_indexes(partitions);
     let request = DescribeProducersRequest::default().with_topics(vec![wanted]);
     let code = |r: &DescribeProducersResponse| {
-        let result = r.topics.first().and_then(|topic| topic.partitions.first());
+        let mut results = r.topics.iter().flat_map(|topic| &topic.partitions);
+        let result = results.find(|p| p.partition_index == routed);
         result.map_or(0, |partition| partition.error_code)
     };
     let mut response = client
-        .call(Route::Leader(topic, partition), 0, &request, code)
+        .call(Route::Leader(topic, routed), 0, &request, code)
         .await?;
-    let result = response.topics.pop().and_then(|mut t| t.partitions.pop());
-    let mut result = result.context("empty DescribeProducers response")?;
+    Ok(response.topics.pop().map_or_default(|t| t.partitions))
+}
+
+fn producers_in(topic: &str, mut result: PartitionResponse) -> Result<Vec<Producer>> {
+    let partition = result.partition_index;
     if result.error_code == ResponseError::TopicAuthorizationFailed.code() {
         bail!("not authorized: requires Read on topic {topic:?}");
     }

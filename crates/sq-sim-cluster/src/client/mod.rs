@@ -234,7 +234,8 @@ impl Client {
             Some(connection) => connection,
             None => Transport::open(&Turmoil, &address, None).await?,
         };
-        let response = connection.exchange(frame).await?;
+        connection.write(frame).await?;
+        let response = connection.read().await?;
         self.connection = Some(connection);
         Ok(response)
     }
