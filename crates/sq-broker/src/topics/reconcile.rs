@@ -33,6 +33,12 @@ impl Topics {
         .await;
     }
 
+    /// Like [`reconcile`](Self::reconcile), but compares only the topics that have changed.
+    pub(crate) async fn finish_changes(self: &Arc<Self>) {
+        let topics = Arc::clone(self);
+        let _ = sq_sim::task::spawn(async move { drop(topics.begin_change().await) }).await;
+    }
+
     /// Like [`reconcile`](Self::reconcile), but does not wait for a change in progress.
     pub async fn settle(self: &Arc<Self>) {
         if self.changing.try_lock().is_ok() {

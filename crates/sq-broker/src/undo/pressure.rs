@@ -244,7 +244,8 @@ pub(super) async fn is_any_disk_short(topics: &Topics) -> bool {
         return true;
     }
     let own = topics.disk_space().await;
-    own.is_some_and(|space| is_short(space, stored_bytes(topics)))
+    // Measuring visits every partition, so first see whether any result could make the disk short.
+    own.is_some_and(|space| is_short(space, space.0) && is_short(space, stored_bytes(topics)))
 }
 
 /// Frees unused space. Returns what of the `need` the holds must still give, or `None` to measure again.

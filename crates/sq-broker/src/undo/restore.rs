@@ -127,7 +127,7 @@ pub(crate) async fn restore(
     request: &UndoRequest,
 ) -> Result<Undone> {
     // Also waits for a deletion that is still moving the topic's directory.
-    topics.reconcile().await;
+    topics.finish_changes().await;
     wait_until_measured(topics, clock, Some(&request.topic)).await;
     let mut all = super::list(topics, Some(&request.topic));
     let newcomer = topics.current().by_name(&request.topic).cloned();
@@ -402,7 +402,7 @@ async fn restore_records(
             }
             outcome => outcome?,
         };
-        topics.reconcile().await;
+        topics.finish_changes().await;
     }
     let state = meta.applied();
     let partitions = before.iter().map(|(&partition, hidden)| {
