@@ -21,7 +21,6 @@ const PRODUCE_VERSION: i16 = 8;
 const FETCH_VERSION: i16 = 4;
 /// Longer than the timeout of any request, so that only a broker that hangs exceeds it.
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(90);
-const LATEST: i64 = -1;
 const BATCH_HEADER_BYTES: usize = 61;
 /// The batch attribute of a transaction marker.
 const CONTROL: i16 = 1 << 5;
@@ -111,7 +110,7 @@ impl Connection {
 
     /// The offset that a partition's next record will get.
     pub(crate) fn end_offset(&mut self, topic: &str, partition: i32) -> Result<u64> {
-        self.list_offset(topic, partition, LATEST, 2)
+        self.list_offset(topic, partition, request::LATEST, 2)
     }
 
     /// The offset below which only the bucket has a partition's records.

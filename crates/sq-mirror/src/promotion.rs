@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use kafka_protocol::ResponseError;
+use sq_client::request::LATEST;
 use sq_meta::{Feature, Finding, Mirror, MirrorChange, Promotion, PromotionRequest};
 use sq_protocol::admin::failure::{Failure, Kind};
 use sq_protocol::admin::mirror::PromotionStep;
@@ -12,7 +13,7 @@ use sq_util::quote::quote;
 use crate::context::{Context, describe, some_of};
 use crate::service::Mirrors;
 use crate::setup::require_topics;
-use crate::source::{LATEST, Source};
+use crate::source::Source;
 use crate::topics::{self, Survey};
 use crate::{access, groups, peers, reconcile};
 

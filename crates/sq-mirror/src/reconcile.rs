@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result};
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
+use sq_client::request::EARLIEST;
 use sq_meta::{Evidence, Finding, Mirror};
 use sq_storage::TopicName;
 use sq_util::words::counted;
 
 use crate::context::{Context, some_of};
 use crate::filter::Filter;
-use crate::source::{EARLIEST, Source};
+use crate::source::Source;
 use crate::topics::Survey;
 use crate::{groups, peers};
 

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use sq_client::request::EARLIEST;
 use sq_meta::{EvidenceChange, Mirror, MirrorChange, MirrorConfig, TopicEvidence};
 use sq_protocol::admin::mirror::{Found, MirrorOptions};
 use sq_storage::TopicName;
@@ -13,7 +14,7 @@ use crate::context::{Context, some_of};
 use crate::filter::Filter;
 use crate::groups;
 use crate::peers::{self, Query};
-use crate::source::{EARLIEST, Source};
+use crate::source::Source;
 use crate::topics::{self, Survey};
 
 pub(crate) fn options(mirror: &Mirror) -> MirrorOptions {

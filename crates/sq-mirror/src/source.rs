@@ -38,10 +38,6 @@ const MAX_PARALLEL_LOOKUPS: usize = 128;
 /// The first version of `Metadata` that can ask for the client's permissions.
 const OPERATIONS_SINCE: i16 = 8;
 
-/// The timestamps that ask for a partition's start and end offsets.
-pub(crate) const EARLIEST: i64 = -2;
-pub(crate) const LATEST: i64 = -1;
-
 /// By topic and partition.
 pub(crate) type Offsets = BTreeMap<(String, i32), u64>;
 

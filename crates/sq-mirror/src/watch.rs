@@ -10,13 +10,14 @@ use kafka_protocol::messages::fetch_response::PartitionData;
 use kafka_protocol::messages::metadata_response::{
     MetadataResponsePartition, MetadataResponseTopic,
 };
+use sq_client::request::LATEST;
 use sq_meta::{Mirror, MirrorChange, MirrorPhase, MirroredTopic, TopicId};
 use sq_protocol::batch::Marker;
 
 use crate::context::Context;
 use crate::copy::batch;
 use crate::copy::fetch::{IDS_SINCE, MAX_WAIT_MS, refusal};
-use crate::source::{LATEST, Source};
+use crate::source::Source;
 
 /// Enough for several hundred markers.
 const FETCH_BYTES: i32 = 64 << 10;

@@ -162,12 +162,9 @@ impl<'a> Producer<'a> {
     }
 
     async fn flush(&mut self) -> Result<(), CommandError> {
-        let mut by_leader = BTreeMap::<_, Vec<_>>::new();
-        for partition in self.pending.keys() {
-            let leader = self.client.cached_leader(self.topic, *partition);
-            by_leader.entry(leader).or_default().push(*partition);
-        }
-        for partitions in by_leader.into_values().filter(|all| all.len() > 1) {
+        let pending = Vec::from_iter(self.pending.keys().map(|index| (self.topic, *index)));
+        let by_leader = self.client.by_leader(&pending, usize::MAX).await;
+        for partitions in by_leader.into_iter().filter(|all| all.len() > 1) {
             self.send_together(&partitions).await?;
         }
         while let Some((partition, mut batches)) = self.pending.pop_first() {
@@ -180,9 +177,9 @@ impl<'a> Producer<'a> {
     }
 
     /// Sends one request with the first batch of each of one leader's partitions. Those that fail stay pending.
-    async fn send_together(&mut self, partitions: &[i32]) -> Result<(), CommandError> {
+    async fn send_together(&mut self, partitions: &[(&str, i32)]) -> Result<(), CommandError> {
         let (mut batches, mut last_lines) = (Vec::new(), BTreeMap::new());
-        for partition in partitions {
+        for (_, partition) in partitions {
             if let Some(batch) = self.pending.get(partition).and_then(|all| all.last()) {
                 batches.push((*partition, batch.compressed.clone()));
                 last_lines.insert(*partition, batch.last_line());

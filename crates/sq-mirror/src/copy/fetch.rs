@@ -10,14 +10,14 @@ use kafka_protocol::messages::FetchRequest;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::fetch_response::PartitionData;
 use sq_client::explain;
-use sq_client::request::topic_name;
+use sq_client::request::{EARLIEST, LATEST, topic_name};
 use uuid::Uuid;
 
 use super::cursor::Answer;
 use super::failure::Failure;
 use super::slot::{Lane, Slot};
 use crate::context::Context;
-use crate::source::{EARLIEST, LATEST, Link};
+use crate::source::Link;
 
 pub(crate) const MAX_WAIT_MS: i32 = 500;
 /// The wait while other partitions have records to fetch.

@@ -286,5 +286,7 @@ async fn selected_ends(cx: &Context, source: &mut Source) -> Result<Offsets> {
         .hidden(&cx.env, &mirror.config, &Vec::from_iter(unlisted))
         .await?;
     ensure!(hidden.is_empty(), "the source hides a mirrored topic");
-    source.all_offsets(&topics, crate::source::LATEST).await
+    source
+        .all_offsets(&topics, sq_client::request::LATEST)
+        .await
 }
