@@ -40,7 +40,7 @@ pub use context::{
 };
 pub use mirror::{CopiedOffsets, GroupOffsets, LocalGroup, LocalOffset, PromotedLogs};
 pub use missed::Evidence;
-pub use offsets::commit_response;
+pub use offsets::failed_commit;
 pub use record::{Missed, Record, Run, TopicId, Viewer};
 pub use share::SHARE;
 pub use summary::{Commit, GroupSummary};

@@ -62,20 +62,18 @@ pub(super) fn to_records(
     })
 }
 
-/// Builds a response with the given result for each partition of the request.
-pub fn commit_response(
+/// Builds a response. `results` gives, for a topic of the request, the result of each of its partitions.
+fn commit_response<R: Fn(&OffsetCommitRequestPartition) -> Result<(), ResponseError>>(
     request: &OffsetCommitRequest,
-    result: impl Fn(
-        &OffsetCommitRequestTopic,
-        &OffsetCommitRequestPartition,
-    ) -> Result<(), ResponseError>,
+    results: impl Fn(&OffsetCommitRequestTopic) -> R,
 ) -> OffsetCommitResponse {
     let topics = request.topics.iter().filter(|t| !t.partitions.is_empty());
     let topics = topics.map(|topic| {
+        let result = results(topic);
         let partitions = topic.partitions.iter().map(|partition| {
             OffsetCommitResponsePartition::default()
                 .with_partition_index(partition.partition_index)
-                .with_error_code(error_code(result(topic, partition)))
+                .with_error_code(error_code(result(partition)))
         });
         OffsetCommitResponseTopic::default()
             .with_name(topic.name.clone())
@@ -85,6 +83,11 @@ pub fn commit_response(
     OffsetCommitResponse::default().with_topics(topics.collect())
 }
 
+/// A response with the same error for every partition.
+pub fn failed_commit(request: &OffsetCommitRequest, error: ResponseError) -> OffsetCommitResponse {
+    commit_response(request, |_| |_: &_| Err(error))
+}
+
 /// `id` is nil unless the request has topic ids. A recreated topic has the name, but not the id.
 fn find<'a>(catalog: &'a dyn Catalog, name: &str, id: Uuid) -> Option<TopicInfo<'a>> {
     catalog
@@ -92,13 +95,8 @@ fn find<'a>(catalog: &'a dyn Catalog, name: &str, id: Uuid) -> Option<TopicInfo<
         .filter(|topic| id.is_nil() || topic.id == id)
 }
 
-fn locate(
-    catalog: &dyn Catalog,
-    name: &str,
-    id: Uuid,
-    index: i32,
-) -> Result<TopicPartition, ResponseError> {
-    let topic = find(catalog, name, id).filter(|topic| (0..topic.partitions).contains(&index));
+fn locate(topic: Option<&TopicInfo<'_>>, index: i32) -> Result<TopicPartition, ResponseError> {
+    let topic = topic.filter(|topic| (0..topic.partitions).contains(&index));
     Ok((
         topic.ok_or(ResponseError::UnknownTopicOrPartition)?.id,
         index,
@@ -141,7 +139,10 @@ impl Groups {
         let after = record.committed.as_ref().map_or(0, Committed::bytes);
         let old = match record.committed {
             Some(committed) => {
-                let group = self.get_or_create(id);
+                let group = match self.by_id.get_mut(id) {
+                    Some(group) => group,
+                    None => self.get_or_create(id),
+                };
                 group.unused_since_ms = None;
                 group.offsets.insert(key, committed)
             }
@@ -236,6 +237,7 @@ impl Groups {
     ) -> OffsetCommitResponse {
         let mut offsets = BTreeMap::new();
         for topic in &request.topics {
+            let found = find(cx.topics, &topic.name, topic.topic_id);
             offsets.extend(topic.partitions.iter().filter_map(|partition| {
                 let committed = Committed {
                     offset: partition.committed_offset,
@@ -251,27 +253,20 @@ impl Groups {
                     at_cuts: Vec::new(),
                 };
                 Some((
-                    locate(
-                        cx.topics,
-                        &topic.name,
-                        topic.topic_id,
-                        partition.partition_index,
-                    )
-                    .ok()?,
+                    locate(found.as_ref(), partition.partition_index).ok()?,
                     committed,
                 ))
             }));
         }
         let checked = self.check_positions(cx, request, &offsets);
         let allowed = checked.and_then(|()| store(self, cx, offsets));
-        commit_response(request, |topic, partition| {
-            locate(
-                cx.topics,
-                &topic.name,
-                topic.topic_id,
-                partition.partition_index,
-            )?;
-            allowed.and(metadata(cx.config, partition).map(drop))
+        let (catalog, config) = (cx.topics, cx.config);
+        commit_response(request, |topic| {
+            let found = find(catalog, &topic.name, topic.topic_id);
+            move |partition: &OffsetCommitRequestPartition| {
+                locate(found.as_ref(), partition.partition_index)?;
+                allowed.and(metadata(config, partition).map(drop))
+            }
         })
     }
 
@@ -412,7 +407,7 @@ impl Groups {
         let subscribed = membership.subscribed_topics(cx.topics);
         let mut changes = BTreeMap::new();
         let mut delete = |name: &str, index| {
-            let key = locate(cx.topics, name, Uuid::nil(), index)?;
+            let key = locate(cx.topics.named(name).as_ref(), index)?;
             if subscribed
                 .as_ref()
                 .is_none_or(|topics| topics.contains(&key.0))

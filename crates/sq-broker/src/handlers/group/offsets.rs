@@ -14,7 +14,7 @@ use kafka_protocol::messages::{
     OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse,
     OffsetFetchRequest, OffsetFetchResponse,
 };
-use sq_coordinator::group::{self, commit_response};
+use sq_coordinator::group::{self, failed_commit};
 use sq_protocol::admin::undo::{PURPOSE_READ, PURPOSE_RESET, PURPOSE_TAG};
 use sq_security::Principal;
 use sq_util::budget::MemoryPermit;
@@ -62,7 +62,7 @@ pub(crate) async fn offset_commit(
     });
     let queued = queued.await;
     async move {
-        let failed = |error| commit_response(&request, |_, _| Err(error));
+        let failed = |error| failed_commit(&request, error);
         queued.response().await.unwrap_or_else(failed)
     }
 }

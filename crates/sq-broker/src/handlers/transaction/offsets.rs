@@ -1,7 +1,7 @@
 //! `TxnOffsetCommit`: offsets that commit with a transaction.
 
 use kafka_protocol::messages::OffsetCommitResponse;
-use sq_coordinator::group::{TransactionalCommit, commit_response};
+use sq_coordinator::group::{TransactionalCommit, failed_commit};
 use sq_coordinator::transaction::{Producer, Verify};
 use sq_protocol::ResponseError;
 use sq_protocol::txn_commit::{TxnOffsetCommitRequest, TxnOffsetCommitResponse};
@@ -23,7 +23,7 @@ pub(crate) async fn commit(
     version: i16,
     request: &TxnOffsetCommitRequest,
 ) -> TxnOffsetCommitResponse {
-    let failed = |error| commit_response(&request.commit, |_, _| Err(error));
+    let failed = |error| failed_commit(&request.commit, error);
     let stored = store(broker, user, version, request).await;
     TxnOffsetCommitResponse(stored.unwrap_or_else(failed))
 }
