@@ -8,7 +8,7 @@
 
 mod searches;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,7 +16,7 @@ use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListO
 use kafka_protocol::messages::list_offsets_response::{
     ListOffsetsPartitionResponse, ListOffsetsTopicResponse,
 };
-use kafka_protocol::messages::{ListOffsetsRequest, ListOffsetsResponse, TopicName as WireName};
+use kafka_protocol::messages::{ListOffsetsRequest, ListOffsetsResponse};
 use sq_meta::TopicId;
 use sq_partition::{Partition, PartitionReader, ReadError, StoredBatch};
 use sq_protocol::ResponseError;
@@ -161,7 +161,7 @@ fn queries<'a>(
             let index = asked.partition_index;
             all.push(
                 match topic.and_then(|topic| Some((topic, topic.partition(index)?))) {
-                    _ if twice.contains(&(name.clone(), index)) => {
+                    _ if twice.contains(&(name.as_str(), index)) => {
                         Err(ResponseError::InvalidRequest)
                     }
                     Some((topic, partition)) => Ok(Query {
@@ -253,16 +253,19 @@ async fn answer_all(
 }
 
 /// The partitions that a request names more than once, which Kafka rejects.
-fn named_twice(topics: &[ListOffsetsTopic]) -> HashSet<(WireName, i32)> {
-    let mut seen = HashSet::new();
-    topics
-        .iter()
-        .flat_map(|topic| {
-            let indexes = topic.partitions.iter().map(|p| p.partition_index);
-            indexes.map(|index| (topic.name.clone(), index))
-        })
-        .filter(|named| !seen.insert(named.clone()))
-        .collect()
+fn named_twice(topics: &[ListOffsetsTopic]) -> BTreeSet<(&str, i32)> {
+    let mut all = Vec::new();
+    for topic in topics {
+        all.extend(
+            topic
+                .partitions
+                .iter()
+                .map(|p| (p.partition_index, topic.name.as_str())),
+        );
+    }
+    all.sort_unstable();
+    let twice = all.array_windows().filter(|[one, other]| one == other);
+    twice.map(|[(index, name), _]| (*name, *index)).collect()
 }
 
 /// The leader epoch of the found offset; −1 for none.
@@ -296,15 +299,15 @@ async fn answer_by(
     mode: (i16, bool),
     query: &Query<'_>,
 ) -> Result<Found, ResponseError> {
-    let left = deadline.saturating_duration_since(broker.clock.now());
+    let left = || deadline.saturating_duration_since(broker.clock.now());
     // Only searches take time, so a slow one does not fail the other kinds of query.
-    if left.is_zero() && query.memory_bytes() > 0 && query.early.is_none() {
+    if query.memory_bytes() > 0 && query.early.is_none() && left().is_zero() {
         return Err(ResponseError::RequestTimedOut);
     }
     tokio::select! {
         biased;
         found = answer(broker, mode, query) => found,
-        () = broker.clock.sleep(left) => Err(ResponseError::RequestTimedOut),
+        () = async { broker.clock.sleep(left()).await } => Err(ResponseError::RequestTimedOut),
     }
 }
 
@@ -485,18 +488,17 @@ async fn look_into(
     decoded(broker, reader, batch, look).await
 }
 
-/// Runs `look` off the network thread, on the records at or after the log start offset.
+/// Runs `look` on the records at or after the log start offset.
 async fn decoded(
     broker: &Broker,
     reader: &PartitionReader,
     batch: &StoredBatch,
-    look: impl FnOnce(&Bytes, i64, usize) -> Result<Option<(i64, i64)>, LookupError> + Send + 'static,
+    look: impl Fn(&Bytes, i64, usize) -> Result<Option<(i64, i64)>, LookupError> + Send + 'static,
 ) -> Option<Found> {
     let most = broker.settings.limits.max_decompressed_bytes;
     let start = wire_offset(reader.start_offset());
-    let stored = batch.clone();
-    let look = move || look(&stored.to_bytes(), start, most);
-    match broker.decoding.run(look).await? {
+    let look = move |batch: &Bytes, most| look(batch, start, most);
+    match broker.decoding.read(&batch.to_bytes(), most, look).await? {
         Ok(hit) => hit.map(|(offset, timestamp)| Found { offset, timestamp }),
         // The start of the batch may be early, but it skips no matching record.
         Err(_) => Some(Found {

@@ -102,7 +102,7 @@ impl Compression {
         max_window_bytes: usize,
     ) -> io::Result<Decoder> {
         Ok(BufReader::with_capacity(
-            buffer_bytes(&records),
+            self.buffer_bytes(&records),
             match self {
                 Self::None => Box::new(records.reader()),
                 Self::Gzip => Box::new(flate2::bufread::MultiGzDecoder::new(records.reader())),
@@ -133,7 +133,7 @@ impl Compression {
     ) -> io::Result<Decoder> {
         match self {
             Self::Gzip => {
-                let capacity = buffer_bytes(&records);
+                let capacity = self.buffer_bytes(&records);
                 let member = GzipMember(flate2::bufread::GzDecoder::new(records.reader()));
                 return Ok(BufReader::with_capacity(capacity, Box::new(member)));
             }
@@ -147,6 +147,15 @@ impl Compression {
             Self::None | Self::Zstd => {}
         }
         self.decoder(records, max_block_bytes, max_window_bytes)
+    }
+
+    /// A stream is fastest if a whole batch fits its output. The others copy from blocks of their own, best within the CPU's cache.
+    fn buffer_bytes(self, compressed: &[u8]) -> usize {
+        let most = match self {
+            Self::Gzip | Self::Zstd => 128 << 10,
+            Self::None | Self::Snappy | Self::Lz4 => 8 << 10,
+        };
+        compressed.len().saturating_mul(6).clamp(1 << 10, most)
     }
 
     /// Compresses with the framing and default level of the Java producer.
@@ -179,11 +188,6 @@ impl Compression {
             Self::Zstd => zstd::bulk::compress(&plain, zstd::DEFAULT_COMPRESSION_LEVEL)?,
         }))
     }
-}
-
-/// Codecs are fastest if a whole batch fits their output.
-fn buffer_bytes(compressed: &[u8]) -> usize {
-    compressed.len().saturating_mul(6).clamp(1 << 10, 128 << 10)
 }
 
 /// Zstandard frames, read with a context of the pool. A new one costs several times as much as a small batch.

@@ -12,7 +12,7 @@ use super::codec::{Compression, Decoder};
 use super::header::{BatchHeader, HEADER_LEN, checksum};
 
 /// The most bytes of records that an uncompressed batch can hold.
-const MAX_RECORDS_BYTES: usize = i32::MAX as usize;
+pub(super) const MAX_RECORDS_BYTES: usize = i32::MAX as usize;
 
 /// A decoded record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -364,7 +364,8 @@ impl<F: FileSystem> LogReader<F> {
         let Some((offset, position)) = self.place(segment, &opened, look).await? else {
             return Ok(None);
         };
-        let window = Window::new(&*opened.file, segment.extent().bytes);
+        let window =
+            Window::new(&*opened.file, segment.extent().bytes).growing_from(READ_AHEAD_LEN);
         let mut walk = Walk::from(window, position, Some(segment.id), offset);
         loop {
             let found = match self.step(&mut walk, segment, offsets.end).await {

@@ -102,6 +102,19 @@ fn open_skips_sealed_segments_and_reads_seek_by_index() {
 }
 
 #[test]
+fn a_lookup_by_time_reads_about_one_index_interval() {
+    block_on(async {
+        let machine = restarted(&sealed().await);
+        let log = machine.open().await;
+        machine.fs.take_trace();
+        let found = log.reader().find_by_timestamp(7).await.unwrap();
+        check(&found.unwrap(), 1);
+        let bytes = bytes_read(&machine.fs.trace(), &segment(0));
+        assert!(bytes < 50_000, "{bytes} of its 120,000");
+    });
+}
+
+#[test]
 fn missing_or_corrupt_index_is_rebuilt() {
     // A missing or corrupt index must not fail the start.
     block_on(async {

@@ -1,5 +1,7 @@
 //! Runs the queries of one request concurrently, within a bound and the fetch memory.
 
+use std::future::poll_fn;
+use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -40,7 +42,13 @@ impl<'a, T: Send + 'a, D: FnMut(usize, T)> Searches<'a, T, D> {
     }
 
     /// Waits until there is room for a search that holds up to `bytes`, and adds it.
-    pub(super) async fn start(&mut self, at: usize, bytes: usize, search: BoxFuture<'a, T>) {
+    pub(super) async fn start(&mut self, at: usize, bytes: usize, mut search: BoxFuture<'a, T>) {
+        // Most queries are ready at once.
+        if bytes == 0
+            && let Poll::Ready(result) = poll_fn(|cx| Poll::Ready(search.as_mut().poll(cx))).await
+        {
+            return (self.deliver)(at, result);
+        }
         let held = loop {
             if let Some(held) = self.reserve(bytes) {
                 break held;

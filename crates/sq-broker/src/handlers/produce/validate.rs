@@ -7,7 +7,7 @@ use sq_config::{CompressionType, TimestampType};
 use sq_protocol::ResponseError;
 use sq_protocol::batch::{
     BatchError, BatchHeader, Compression, RawRecord, RecordError, Unpacked, check_timestamp,
-    recompress, validate_in_transaction, validate_produced,
+    validate_in_transaction, validate_produced,
 };
 use sq_storage::wal::retention::MAX_TIMESTAMP_AHEAD_MS;
 
@@ -39,10 +39,7 @@ pub(super) async fn validate(
     } else {
         validate_produced(batch, max, version)?
     };
-    let summary = broker
-        .decoding
-        .validate(batch, &header, max_decompressed)
-        .await;
+    let summary = broker.decoding.validate(batch, max_decompressed).await;
     let summary = summary.ok_or_else(panicked)??;
     header.max_timestamp = summary.max_timestamp;
     if topic.timestamp_type == TimestampType::CreateTime {
@@ -79,7 +76,7 @@ pub(super) async fn validate(
     {
         let job = broker
             .decoding
-            .run(move || recompress(&batch, codec, max_decompressed));
+            .recompress((batch, &summary), codec, max_decompressed);
         batch = job.await.ok_or_else(panicked)??;
         let length = batch.len();
         if length > max {

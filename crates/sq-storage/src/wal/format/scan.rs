@@ -71,10 +71,12 @@ impl<'a> Window<'a> {
 
     /// Starts with small reads. Used near damage, where scans may be short and numerous.
     fn growing(self) -> Self {
-        Self {
-            piece_len: FIRST_PIECE_LEN,
-            ..self
-        }
+        self.growing_from(FIRST_PIECE_LEN)
+    }
+
+    /// For a search that mostly ends within `piece_len` bytes.
+    pub(crate) fn growing_from(self, piece_len: usize) -> Self {
+        Self { piece_len, ..self }
     }
 
     /// Reads `len` bytes at a time, for callers that know how much they need.
