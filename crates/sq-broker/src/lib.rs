@@ -35,6 +35,7 @@ mod tiering;
 pub mod topics;
 mod turns;
 mod undo;
+mod wakeups;
 #[cfg(test)]
 mod wire_testing;
 

@@ -23,6 +23,11 @@ impl Encoded {
         &self.chunks
     }
 
+    /// Like [`chunks`](Self::chunks), without a clone of each.
+    pub fn into_chunks(self) -> Vec<Bytes> {
+        self.chunks
+    }
+
     /// Total bytes, including the length prefix. Never 0.
     #[expect(clippy::len_without_is_empty, reason = "a response is never empty")]
     pub fn len(&self) -> usize {

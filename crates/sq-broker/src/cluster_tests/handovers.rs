@@ -47,7 +47,12 @@ impl Cluster {
         }
         let mut responses = Vec::new();
         for produced in queued {
-            responses.push(produced.finish().await.response);
+            responses.push(
+                produced
+                    .finish(&crate::wakeups::SharedTimer::default())
+                    .await
+                    .response,
+            );
         }
         responses
     }

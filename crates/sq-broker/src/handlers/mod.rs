@@ -85,7 +85,7 @@ impl Caller {
 
 /// Formats a protocol string.
 pub(crate) fn text(text: impl Display) -> StrBytes {
-    StrBytes::from_string(format!("{text}"))
+    StrBytes::from_string(text.to_string())
 }
 
 /// The maximum size of an error message in bytes. A protocol string holds up to 32,767.

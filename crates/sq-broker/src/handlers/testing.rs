@@ -37,7 +37,11 @@ pub(super) async fn ask(
     .await
     {
         Started::Ready(response) => response,
-        Started::Queued(produced) => produced.finish().await.response.into(),
+        Started::Queued(produced) => produced
+            .finish(&crate::wakeups::SharedTimer::default())
+            .await
+            .response
+            .into(),
         Started::Deferred(response) | Started::Concurrent(response) => response.await.0,
     }
 }

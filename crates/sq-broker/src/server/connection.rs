@@ -7,11 +7,13 @@
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use futures_util::FutureExt;
 use sq_protocol::frame::{self, FrameError, Unsent};
 use sq_protocol::message::{RequestError, RequestFrame, RequestHead};
 use sq_protocol::table::{AnyRequest, ApiId};
@@ -28,7 +30,7 @@ use super::lease::{Admission, Expiry, Lease};
 use super::listing::Repeatable;
 use super::login::{self, LoginEnv, LoginError, Renewal};
 use super::metering::Metering;
-use super::reply::{PendingResponse, Reply, ReplyError, Responder};
+use super::reply::{PendingResponse, Reply, ReplyError, ReplyMemory, Responder};
 use super::response_queue::{InFlight, RequestPermits, ResponseQueue};
 use super::timeouts::ProgressTimeout;
 use super::write_targets::WriteTargets;
@@ -41,6 +43,7 @@ use crate::metrics::{Metrics, RequestStart};
 use crate::old_clients::Cause;
 use crate::quota::Slot;
 use crate::share::Sessions;
+use crate::wakeups::{SharedTimer, WhenWoken};
 
 /// The maximum requests in flight per connection.
 const MAX_IN_FLIGHT: usize = 256;
@@ -179,6 +182,8 @@ pub(super) struct Connection {
     /// The broker's request memory, as this connection's user may take it.
     pub(super) node_memory: Box<RequestMemory>,
     responses: ResponseQueue,
+    idle_timer: SharedTimer,
+    pub(super) produce_timer: SharedTimer,
     metering: Metering,
     producer: Producer,
     share_sessions: Arc<Sessions>,
@@ -316,6 +321,8 @@ impl Connection {
             ahead: Arc::default(),
             memory: Budget::new(broker.settings.limits.connection_in_flight_bytes),
             responses: ResponseQueue::new(MAX_IN_FLIGHT),
+            idle_timer: SharedTimer::default(),
+            produce_timer: SharedTimer::default(),
             metering: Metering::default(),
             producer: broker.append_admission.producer(),
             share_sessions: Arc::clone(shares),
@@ -367,24 +374,27 @@ impl Connection {
             self.responses.end();
             outcome
         };
-        let mut reading = std::pin::pin!(reading);
-        let mut writing = std::pin::pin!(self.write_all(writer));
+        let (reading, writing) = (pin!(reading), pin!(self.write_all(writer)));
+        let (mut reading, mut writing) = (WhenWoken::new(reading), WhenWoken::new(writing));
         let mut read = None;
         let mut poll = |context: &mut Context<'_>| {
             loop {
-                let seen = self.responses.changes();
-                if let Poll::Ready(written) = writing.as_mut().poll(context) {
+                if let Poll::Ready(written) = writing.poll_unpin(context) {
                     // The writer finishes before the reader only on an error.
                     return Poll::Ready(written.and_then(|()| read.take().unwrap_or(Ok(None))));
                 }
+                if self.responses.take_reader_turn() {
+                    reading.set_woken();
+                }
                 if read.is_none()
-                    && let Poll::Ready(outcome) = reading.as_mut().poll(context)
+                    && let Poll::Ready(outcome) = reading.poll_unpin(context)
                 {
                     read = Some(outcome);
                 }
-                if self.responses.changes() == seen {
+                if !self.responses.take_writer_turn() {
                     return Poll::Pending;
                 }
+                writing.set_woken();
             }
         };
         let ended = poll_fn(|context| {
@@ -412,13 +422,16 @@ impl Connection {
         slot: &Slot,
         mut stop: watch::Receiver<bool>,
     ) -> Ended {
+        let mut own_stop = stop.clone();
+        // An error means that the stop sender was dropped.
+        let stopped = pin!(own_stop.wait_for(|stop| *stop).map(drop));
+        let mut stopped = WhenWoken::new(stopped);
         loop {
             slot.activity.set_answering();
             sq_sim::rounds::cooperate().await;
             let next = tokio::select! {
                 biased;
-                // An error means that the stop sender was dropped.
-                _ = stop.wait_for(|stop| *stop) => return Ok(None),
+                () = &mut stopped => return Ok(None),
                 next = self.next_length(&mut reader, buffer) => next?,
                 () = self.coordinator_moved() => return Ok(None),
             };
@@ -427,7 +440,7 @@ impl Connection {
             let mut arrived = tokio::select! {
                 biased;
                 arrived = self.read_request(&mut reader, buffer, length) => arrived?,
-                _ = stop.wait_for(|stop| *stop) => return Ok(None),
+                () = &mut stopped => return Ok(None),
             };
             if arrived.frame.is_ok() && !slot.admit(&self.session.principal) {
                 return Ok(None);
@@ -455,7 +468,7 @@ impl Connection {
                 }
                 (_, Err(error)) => (self.refuse(error)?, None),
             };
-            let mut room = std::pin::pin!(self.responses.room());
+            let mut room = pin!(self.responses.room());
             let has_room = tokio::select! {
                 biased;
                 () = &mut room => true,
@@ -506,12 +519,19 @@ impl Connection {
         reader: &mut R,
         buffer: &mut BytesMut,
     ) -> Result<Option<usize>, ConnectionError> {
-        let most = self.broker.settings.limits.max_frame_bytes;
+        let (most, clock) = (
+            self.broker.settings.limits.max_frame_bytes,
+            &self.broker.clock,
+        );
         loop {
+            let idle = async {
+                let deadline = clock.now() + MAX_IDLE;
+                self.idle_timer.sleep_until(clock, deadline).await;
+            };
             tokio::select! {
                 biased;
                 length = frame::read_length(reader, buffer, most) => return Ok(length?),
-                () = self.broker.clock.sleep(MAX_IDLE) => {
+                () = idle => {
                     // A share consumer is silent while it works on its records.
                     if self.responses.is_empty() && !self.share_sessions.hold_locks() {
                         return Err(ConnectionError::Idle);
@@ -538,7 +558,7 @@ impl Connection {
             turn = Some(Box::pin(node.turn(length)).await);
         }
         {
-            let mut first = std::pin::pin!(async {
+            let mut first = pin!(async {
                 self.part(reader, buffer, (length, part), &bytes).await?;
                 let client = (&*self.broker.quotas, &self.session.principal);
                 let start = buffer.get(frame::LENGTH_PREFIX..frame::LENGTH_PREFIX + part);
@@ -747,7 +767,7 @@ impl Connection {
     async fn write_all<W: AsyncWrite + Unpin>(&self, mut writer: W) -> Result<(), ConnectionError> {
         let mut gathered = Vec::new();
         loop {
-            let mut next = std::pin::pin!(self.next_reply());
+            let mut next = pin!(self.next_reply());
             let next = match poll_fn(|context| Poll::Ready(next.as_mut().poll(context))).await {
                 Poll::Ready(next) => next,
                 Poll::Pending => {
@@ -759,11 +779,12 @@ impl Connection {
                 self.deliver(&mut writer, &mut gathered, None).await?;
                 return next.map(drop);
             };
-            gathered.extend_from_slice(reply.encoded.chunks());
-            let is_small = reply.encoded.len() <= GATHERED_BYTES && !reply.holds_memory();
+            let Reply { encoded, memory } = reply;
+            let is_small = encoded.len() <= GATHERED_BYTES && memory.is_empty();
+            gathered.append(&mut encoded.into_chunks());
             let has_room = gathered.len() < GATHERED_CHUNKS;
             if !(is_small && has_room && self.responses.is_next_passive()) {
-                (self.deliver(&mut writer, &mut gathered, Some((reply, kept)))).await?;
+                (self.deliver(&mut writer, &mut gathered, Some((memory, kept)))).await?;
             }
         }
     }
@@ -779,7 +800,7 @@ impl Connection {
         {
             let reply = match listing {
                 Some(listing) => Box::pin(self.list(pending, listing)).await?,
-                None => pending.reply().await?,
+                None => pending.reply(&self.produce_timer).await?,
             };
             // The rest is released before the write, so that a slow client does not hold it.
             let kept = memory.keep_for(reply.as_ref().map_or(0, Reply::uncharged_bytes));
@@ -799,13 +820,13 @@ impl Connection {
         &self,
         writer: &mut W,
         chunks: &mut Vec<Bytes>,
-        last: Option<Answer>,
+        last: Option<(ReplyMemory, Option<RequestPermits>)>,
     ) -> Result<(), ConnectionError> {
         if chunks.is_empty() {
             return Ok(());
         }
         let (clock, chunks) = (&self.broker.clock, std::mem::take(chunks));
-        let (reply, kept) = last.unzip();
+        let (memory, kept) = last.unzip();
         let mut unsent = Unsent::of(&chunks);
         let mut pace = ProgressTimeout::begin(clock.now());
         while timeout(&**clock, CHECK, unsent.send(writer))
@@ -816,8 +837,8 @@ impl Connection {
             let (now, sent) = (clock.now(), unsent.sent_bytes());
             // Later requests may hold memory until this response is sent.
             let holds_requests = matches!(kept, Some(Some(_))) || !self.responses.is_settled();
-            let blocks_others = (reply.as_ref())
-                .is_some_and(|reply| reply.blocks_others(&self.broker.fetch_memory))
+            let blocks_others = (memory.as_ref())
+                .is_some_and(|memory| memory.blocks_others(&self.broker.fetch_memory))
                 || holds_requests && self.broker.request_memory.is_wanted();
             if pace.is_over(now, sent, blocks_others) {
                 return Err(ConnectionError::Delivery {

@@ -50,7 +50,7 @@ impl Connection {
         let (pool, mut held) = (memory.pool(listing), MemoryPermit::nothing());
         loop {
             let turn = memory.turn(listing).await;
-            let Some(reply) = pending.reply().await? else {
+            let Some(reply) = pending.reply(&self.produce_timer).await? else {
                 return Ok(None);
             };
             let bytes = reply.encoded.len();

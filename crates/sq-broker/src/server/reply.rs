@@ -19,13 +19,19 @@ use crate::metrics::Metrics;
 use crate::quota::Meter;
 use crate::share::Sessions;
 use crate::turns::ListingTurns;
+use crate::wakeups::SharedTimer;
 
 /// An encoded response and the memory that it holds until it is written.
 #[derive(Debug)]
 pub(super) struct Reply {
     pub(super) encoded: Encoded,
-    memory: MemoryPermit,
-    /// The source of `memory`, unless that is the fetch memory.
+    pub(super) memory: ReplyMemory,
+}
+
+#[derive(Debug)]
+pub(super) struct ReplyMemory {
+    held: MemoryPermit,
+    /// Its source, unless that is the fetch memory.
     pool: Option<Budget>,
 }
 
@@ -45,34 +51,31 @@ pub(super) enum ReplyError {
 }
 
 impl Reply {
-    fn new(encoded: Encoded, memory: MemoryPermit) -> Self {
-        Self {
-            encoded,
-            memory,
-            pool: None,
-        }
+    fn new(encoded: Encoded, held: MemoryPermit) -> Self {
+        let memory = ReplyMemory { held, pool: None };
+        Self { encoded, memory }
     }
 
-    pub(super) fn charged_to(self, pool: &Budget, memory: MemoryPermit) -> Self {
-        Self {
-            encoded: self.encoded,
-            memory,
-            pool: Some(pool.clone()),
-        }
+    pub(super) fn charged_to(self, pool: &Budget, held: MemoryPermit) -> Self {
+        let pool = Some(pool.clone());
+        let memory = ReplyMemory { held, pool };
+        Self { memory, ..self }
     }
 
     /// The part of the response that its own memory does not cover.
     pub(super) fn uncharged_bytes(&self) -> usize {
-        self.encoded.len().saturating_sub(self.memory.bytes())
+        self.encoded.len().saturating_sub(self.memory.held.bytes())
+    }
+}
+
+impl ReplyMemory {
+    pub(super) fn is_empty(&self) -> bool {
+        self.held.bytes() == 0
     }
 
-    pub(super) fn holds_memory(&self) -> bool {
-        self.memory.bytes() > 0
-    }
-
-    /// Whether others wait for the memory that it holds.
+    /// Whether others wait for it.
     pub(super) fn blocks_others(&self, fetch_memory: &Budget) -> bool {
-        self.holds_memory() && self.pool.as_ref().unwrap_or(fetch_memory).is_wanted()
+        !self.is_empty() && self.pool.as_ref().unwrap_or(fetch_memory).is_wanted()
     }
 }
 
@@ -174,7 +177,7 @@ impl PendingResponse {
     }
 
     /// Waits for the response; `None` if the client expects none.
-    pub(super) async fn reply(self) -> Result<Option<Reply>, ReplyError> {
+    pub(super) async fn reply(self, timer: &SharedTimer) -> Result<Option<Reply>, ReplyError> {
         let memory = MemoryPermit::nothing();
         let reply = match self.0 {
             Kind::Ready(encoded) => Reply::new(encoded, memory),
@@ -188,7 +191,7 @@ impl PendingResponse {
             }
             Kind::Queued(responder, produced) => {
                 let is_silent = produced.is_silent();
-                let outcome = produced.finish().await;
+                let outcome = produced.finish(timer).await;
                 if let Some(failure) = outcome.silent_failure {
                     return Err(failure.into());
                 }

@@ -44,8 +44,8 @@ impl RequestPermits {
 
 /// The queue between a connection's reader and writer.
 ///
-/// Both run in one task, so the queue uses no wakers: the task polls both again while [`changes`](Self::changes)
-/// increases. A channel would wake the running task, which makes the scheduler wake another thread.
+/// Both run in one task, so the queue uses no wakers: the task asks whether either [may go on](Self::take_reader_turn).
+/// A channel would wake the running task.
 pub(super) struct ResponseQueue {
     capacity: usize,
     state: Mutex<State>,
@@ -54,9 +54,40 @@ pub(super) struct ResponseQueue {
 struct State {
     queue: VecDeque<InFlight>,
     is_over: bool,
-    changes: u64,
+    reader: Wait,
+    writer: Wait,
     /// Whether the last popped request is still unanswered.
     is_answering: bool,
+}
+
+/// Whether the reader or the writer waits for the other.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Wait {
+    None,
+    Begun,
+    Over,
+}
+
+impl Wait {
+    fn end(&mut self) {
+        if *self == Self::Begun {
+            *self = Self::Over;
+        }
+    }
+
+    fn take_turn(&mut self) -> bool {
+        let is_over = *self == Self::Over;
+        if is_over {
+            *self = Self::None;
+        }
+        is_over
+    }
+}
+
+impl State {
+    fn is_settled(&self) -> bool {
+        self.queue.is_empty() && !self.is_answering
+    }
 }
 
 impl ResponseQueue {
@@ -66,40 +97,51 @@ impl ResponseQueue {
             state: Mutex::new(State {
                 queue: VecDeque::new(),
                 is_over: false,
-                changes: 0,
+                reader: Wait::None,
+                writer: Wait::None,
                 is_answering: false,
             }),
         }
     }
 
-    /// A counter that increases whenever the reader or writer may be able to make progress.
-    pub(super) fn changes(&self) -> u64 {
-        self.state.lock().changes
+    /// Whether the reader must be polled again.
+    pub(super) fn take_reader_turn(&self) -> bool {
+        self.state.lock().reader.take_turn()
+    }
+
+    pub(super) fn take_writer_turn(&self) -> bool {
+        self.state.lock().writer.take_turn()
+    }
+
+    async fn reader_waits_for(&self, is_done: impl Fn(&State) -> bool) {
+        std::future::poll_fn(|_| {
+            let mut state = self.state.lock();
+            if is_done(&state) {
+                return Poll::Ready(());
+            }
+            state.reader = Wait::Begun;
+            Poll::Pending
+        })
+        .await;
     }
 
     /// Waits until there is room for one more.
     pub(super) async fn room(&self) {
-        std::future::poll_fn(|_| {
-            if self.state.lock().queue.len() < self.capacity {
-                Poll::Ready(())
-            } else {
-                Poll::Pending
-            }
-        })
-        .await;
+        let has_room = |state: &State| state.queue.len() < self.capacity;
+        self.reader_waits_for(has_room).await;
     }
 
     pub(super) fn push(&self, pending: InFlight) {
         let mut state = self.state.lock();
         state.queue.push_back(pending);
-        state.changes += 1;
+        state.writer.end();
     }
 
     /// Closes the queue.
     pub(super) fn end(&self) {
         let mut state = self.state.lock();
         state.is_over = true;
-        state.changes += 1;
+        state.writer.end();
     }
 
     /// Waits for the next entry. Returns `None` once the queue is closed and empty.
@@ -110,11 +152,14 @@ impl ResponseQueue {
             state.is_answering = first.is_some();
             match first {
                 Some(pending) => {
-                    state.changes += 1;
+                    state.reader.end();
                     Poll::Ready(Some(pending))
                 }
                 None if state.is_over => Poll::Ready(None),
-                None => Poll::Pending,
+                None => {
+                    state.writer = Wait::Begun;
+                    Poll::Pending
+                }
             }
         })
         .await
@@ -134,24 +179,18 @@ impl ResponseQueue {
     /// Marks the last popped request as answered. Call it before the write, after which the client
     /// may send its next request.
     pub(super) fn answered(&self) {
-        self.state.lock().is_answering = false;
+        let mut state = self.state.lock();
+        state.is_answering = false;
+        state.reader.end();
     }
 
-    /// Waits until [`is_settled`](Self::is_settled). The reader is polled after each turn of the writer.
+    /// Waits until [`is_settled`](Self::is_settled).
     pub(super) async fn settled(&self) {
-        let poll = || {
-            if self.is_settled() {
-                Poll::Ready(())
-            } else {
-                Poll::Pending
-            }
-        };
-        std::future::poll_fn(|_| poll()).await;
+        self.reader_waits_for(State::is_settled).await;
     }
 
     /// Whether no request is queued or unanswered.
     pub(super) fn is_settled(&self) -> bool {
-        let state = self.state.lock();
-        state.queue.is_empty() && !state.is_answering
+        self.state.lock().is_settled()
     }
 }

@@ -36,6 +36,7 @@ use crate::cluster::ids::kafka_text;
 use crate::metrics::{BatchSize, Metrics};
 use crate::topics::writes::WriteGuard;
 use crate::topics::{Topic, TopicMap, TopicTraffic};
+use crate::wakeups::SharedTimer;
 
 /// No acknowledgement: the response is left out.
 const ACKS_NONE: i16 = 0;
@@ -311,9 +312,9 @@ async fn queue(
     };
     let log_append_time = topic.timestamp_type == TimestampType::LogAppendTime;
     let batch = NewBatch::with_timestamp_type(records, &header, log_append_time).holding(memory);
-    let pending = partition
-        .submit_until(batch, expired(&*broker.clock, deadline))
-        .await?;
+    let timer = SharedTimer::default();
+    let expired = expired(&timer, &broker.clock, deadline);
+    let pending = partition.submit_until(batch, expired).await?;
     let stamped_by = log_append_time.then(|| partition.clone());
     let is_stricter = header.attributes.is_transactional() && !partition.syncs_transactions();
     Ok(Queued {
@@ -352,7 +353,7 @@ impl Produced {
     }
 
     /// Waits for every batch.
-    pub(crate) async fn finish(mut self) -> Outcome {
+    pub(crate) async fn finish(mut self, timer: &SharedTimer) -> Outcome {
         let mut responses = Vec::with_capacity(self.topics.len());
         for (name, id, traffic, partitions) in std::mem::take(&mut self.topics) {
             let mut answers = Vec::with_capacity(partitions.len());
@@ -360,7 +361,7 @@ impl Produced {
             while !partitions.is_empty() {
                 let (first, count) = (answers.len(), partitions.len().min(BATCHES_PER_WAIT));
                 for (index, queued) in partitions.drain(..count).rev() {
-                    let outcome = self.outcome(queued, traffic.as_deref()).await;
+                    let outcome = self.outcome(queued, traffic.as_deref(), timer).await;
                     answers.push(response(index, outcome));
                 }
                 answers.split_at_mut(first).1.reverse();
@@ -388,6 +389,7 @@ impl Produced {
         &self,
         queued: Result<Queued, Rejection>,
         traffic: Option<&TopicTraffic>,
+        timer: &SharedTimer,
     ) -> Result<(Committed, i64), Rejection> {
         let size = queued.as_ref().ok().map(|queued| queued.size);
         let outcome = match queued {
@@ -395,7 +397,7 @@ impl Produced {
                 biased;
                 // A cooperative yield must not be mistaken for a pending commit.
                 committed = tokio::task::unconstrained(queued.committed()) => committed,
-                () = expired(&*self.clock, self.deadline) => Err(AppendError::TimedOut.into()),
+                () = expired(timer, &self.clock, self.deadline) => Err(AppendError::TimedOut.into()),
             },
             Err(rejection) => Err(rejection),
         };
@@ -428,10 +430,9 @@ fn first_failure(topics: &[TopicProduceResponse]) -> Option<ProduceFailed> {
     })
 }
 
-async fn expired(clock: &dyn Clock, deadline: Option<Instant>) {
-    match deadline.map(|deadline| deadline.saturating_duration_since(clock.now())) {
-        Some(Duration::ZERO) => {}
-        Some(left) => clock.sleep(left).await,
+async fn expired(timer: &SharedTimer, clock: &Arc<dyn Clock>, deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => timer.sleep_until(clock, deadline).await,
         None => std::future::pending().await,
     }
 }
@@ -510,7 +511,7 @@ mod tests {
     ) -> PartitionProduceResponse {
         let (_going_on, mut stop) = watch::channel(false);
         let produced = begin(broker, 9, request, MemoryPermit::nothing(), &mut stop).await;
-        let outcome = in_time(clock, produced.finish()).await;
+        let outcome = in_time(clock, produced.finish(&SharedTimer::default())).await;
         outcome.response.responses[0].partition_responses[0].clone()
     }
 
@@ -534,7 +535,7 @@ mod tests {
             let (_going_on, mut stop) = watch::channel(false);
             let memory = MemoryPermit::nothing();
             let produced = begin(&broker, 9, request, memory, &mut stop).await;
-            let outcome = in_time(&clock, produced.finish()).await;
+            let outcome = in_time(&clock, produced.finish(&SharedTimer::default())).await;
             let answers = &outcome.response.responses[0].partition_responses;
             let answers: Vec<_> = answers.iter().map(|a| (a.index, a.base_offset)).collect();
             let offsets = (0..).map(|n| if n % 2 == 0 { n / 2 } else { NONE });
@@ -683,7 +684,7 @@ mod tests {
             let memory = MemoryPermit::nothing();
             // The clock stands still, so no timer syncs the log.
             let produced = begin(&broker, 9, request(1, 400), memory, &mut stop).await;
-            produced.finish().await;
+            produced.finish(&SharedTimer::default()).await;
             fs.power_loss(sq_sim::Keep::None);
             let broker = testing::broker(&fs, &clock, lazy).await;
             let current = broker.topics.current();
@@ -725,9 +726,12 @@ mod tests {
             assert!(!broker.topics.has_no_writes(id));
             let code =
                 |outcome: Outcome| outcome.response.responses[0].partition_responses[0].error_code;
-            assert_eq!(code(in_time(&clock, earlier.finish()).await), 0);
+            assert_eq!(
+                code(in_time(&clock, earlier.finish(&SharedTimer::default())).await),
+                0
+            );
             assert!(broker.topics.has_no_writes(id));
-            let refusal = code(in_time(&clock, later.finish()).await);
+            let refusal = code(in_time(&clock, later.finish(&SharedTimer::default())).await);
             assert_eq!(refusal, ResponseError::PolicyViolation.code());
         });
     }

@@ -53,7 +53,11 @@ impl TestProducer {
         let (_running, mut stop) = tokio::sync::watch::channel(false);
         let memory = MemoryPermit::nothing();
         let pending = produce::begin(broker, 12, request, memory, &mut stop).await;
-        let responses = pending.finish().await.response.responses;
+        let responses = pending
+            .finish(&crate::wakeups::SharedTimer::default())
+            .await
+            .response
+            .responses;
         (responses[0].partition_responses[0].error_code == 0).then_some(())
     }
 

@@ -52,7 +52,11 @@ async fn transact(broker: &TestBroker, producer: Producer) -> Option<Producer> {
         .with_topic_data(TOPICS.map(topic).into());
     let (_running, mut stop) = tokio::sync::watch::channel(false);
     let pending = produce::begin(broker, 12, request, MemoryPermit::nothing(), &mut stop).await;
-    let responses = pending.finish().await.response.responses;
+    let responses = pending
+        .finish(&crate::wakeups::SharedTimer::default())
+        .await
+        .response
+        .responses;
     responses
         .iter()
         .all(|topic| topic.partition_responses[0].error_code == 0)
