@@ -659,8 +659,8 @@ impl Attachment {
         Ok(locked.map(|(acquired, batches, memory)| {
             self.waiter = None;
             let mut records = BytesMut::with_capacity(acquired.bytes);
-            for part in batches.iter().flat_map(sq_partition::StoredBatch::parts) {
-                records.extend_from_slice(part);
+            for batch in &batches {
+                batch.copy_to(&mut records);
             }
             Delivery {
                 acquired,

@@ -10,11 +10,8 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use sq_meta::{Feature, Operation, Returns, UndoChange};
-use sq_partition::StoredBatch;
 use sq_partition::metadata::TopicId;
-use sq_protocol::batch::assign;
 use sq_storage::TopicName;
 
 use super::{Topic, Topics};
@@ -46,13 +43,9 @@ impl Topic {
         }
     }
 
-    /// Adds the parts of a batch, with its [`client_epoch`](Self::client_epoch).
-    pub(crate) fn add_for_client(&self, batch: &StoredBatch, parts: &mut Vec<Bytes>) {
-        let header = self.returns.as_ref().and_then(|_| batch.header());
-        match header.filter(|header| self.was_absent_in(header.leader_epoch)) {
-            Some(header) => parts.extend(assign(&batch.to_bytes(), header.base_offset, NO_EPOCH)),
-            None => parts.extend_from_slice(batch.parts()),
-        }
+    /// Whether [`client_epoch`](Self::client_epoch) may change an epoch.
+    pub(crate) fn has_absences(&self) -> bool {
+        self.returns.is_some()
     }
 
     /// The number of its last return, which rises across all topics; 0 for none.

@@ -1,6 +1,7 @@
 //! Converts replicated entries into the batches that consumers receive.
 
-use sq_protocol::batch::assign;
+use bytes::Buf;
+use sq_protocol::batch::assigned_prefix;
 use sq_replication::{Entry, LogError, ReplicaError};
 
 use super::{ReadError, StoredBatch};
@@ -20,8 +21,10 @@ pub(super) fn batches(
         );
         return Err(ReadError::Damaged(reason.into()));
     }
+    let mut batches = Vec::with_capacity(entries.size_hint().0);
     let intact = entries.take_while(|entry| !entry.payload.is_empty());
-    Ok(intact.map(|entry| stored_batch(&entry)).collect())
+    batches.extend(intact.map(stored_batch));
+    Ok(batches)
 }
 
 pub(super) fn read_error(offset: u64, error: &LogError) -> ReadError {
@@ -34,17 +37,18 @@ pub(super) fn read_error(offset: u64, error: &LogError) -> ReadError {
 }
 
 /// Replicas store a batch as it was produced, without its base offset and leader epoch.
-fn stored_batch(entry: &Entry) -> StoredBatch {
-    let parts = assign(
-        &entry.payload,
-        entry.offset.cast_signed(),
-        entry.leader_epoch.cast_signed(),
-    );
+fn stored_batch(mut entry: Entry) -> StoredBatch {
+    let (offset, epoch) = (entry.offset.cast_signed(), entry.leader_epoch.cast_signed());
+    let prefix = assigned_prefix(&entry.payload, offset, epoch);
+    entry
+        .payload
+        .advance(prefix.map_or(0, |prefix| prefix.len()));
     StoredBatch {
         base_offset: entry.offset,
         end_offset: entry.end(),
         max_timestamp_ms: entry.max_timestamp_ms,
-        payload: parts.as_slice().into(),
+        prefix,
+        payload: entry.payload.into(),
         append_time_ms: entry.append_time_ms,
         archived: None,
     }
@@ -68,6 +72,7 @@ mod tests {
             (read.len(), header.base_offset, header.leader_epoch),
             (1, 40, 3)
         );
+        assert_eq!(read[0].header(), Some(header));
         verify(&read[0].to_bytes(), 0).unwrap();
         assert!(matches!(
             batches(42, Ok([lost])),

@@ -145,6 +145,7 @@ fn batch_of(frame: StoredFrame) -> StoredBatch {
         base_offset: frame.base_offset,
         end_offset: frame.end_offset(),
         max_timestamp_ms: frame.max_timestamp_ms,
+        prefix: None,
         payload: frame.payload,
         append_time_ms: frame.append_time_ms,
         archived: None,

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use bytes::Bytes;
-use sq_protocol::batch::{BatchHeader, HEADER_LEN};
+use bytes::{BufMut, Bytes};
+use sq_protocol::batch::{BatchHeader, HEADER_LEN, PREFIX_LEN};
 use sq_storage::{Payload, TopicName};
 
 use super::DeleteError;
@@ -43,6 +43,8 @@ pub struct StoredBatch {
     pub end_offset: u64,
     /// The largest record timestamp; -1 for none.
     pub max_timestamp_ms: i64,
+    /// Comes before the payload. It is inline, because an allocation would cost more than reading a small batch.
+    pub(super) prefix: Option<[u8; PREFIX_LEN]>,
     pub(super) payload: Payload,
     pub append_time_ms: u64,
     /// Set for a batch from the archive.
@@ -50,18 +52,34 @@ pub struct StoredBatch {
 }
 
 impl StoredBatch {
-    /// The encoded batch as consecutive buffers, without copying.
-    pub fn parts(&self) -> &[Bytes] {
-        self.payload.parts()
+    /// The encoded batch, without copying: a few bytes, and the buffers that follow them.
+    pub fn parts(&self) -> (&[u8], &[Bytes]) {
+        let prefix = self.prefix.as_ref().map_or(&[][..], |prefix| prefix);
+        (prefix, self.payload.parts())
+    }
+
+    /// Copies as much of the encoded batch as fits.
+    pub fn copy_to(&self, out: &mut impl BufMut) {
+        let (prefix, rest) = self.parts();
+        for part in std::iter::once(prefix).chain(rest.iter().map(AsRef::as_ref)) {
+            out.put_slice(part.get(..out.remaining_mut()).unwrap_or(part));
+        }
     }
 
     /// The encoded batch as one buffer.
     pub fn to_bytes(&self) -> Bytes {
-        self.payload.to_bytes()
+        if self.prefix.is_none() {
+            return self.payload.to_bytes();
+        }
+        let mut bytes = Vec::with_capacity(self.size_bytes());
+        self.copy_to(&mut bytes);
+        bytes.into()
     }
 
     pub fn header(&self) -> Option<BatchHeader> {
-        BatchHeader::parse(&self.payload.head(HEADER_LEN))
+        let mut head = [0; HEADER_LEN];
+        self.copy_to(&mut head.as_mut_slice());
+        BatchHeader::parse(head.get(..self.size_bytes()).unwrap_or(&head))
     }
 
     /// Whether it only covers offsets whose records are compacted or lost.
@@ -71,7 +89,7 @@ impl StoredBatch {
 
     /// The encoded size.
     pub fn size_bytes(&self) -> usize {
-        self.payload.len()
+        self.prefix.map_or(0, |prefix| prefix.len()) + self.payload.len()
     }
 }
 

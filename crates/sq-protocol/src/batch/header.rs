@@ -1,6 +1,6 @@
 //! The record batch header.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 
 use super::codec::Compression;
 
@@ -174,17 +174,25 @@ pub fn checksum(batch: &[u8]) -> u32 {
 /// Sets the base offset and leader epoch. Returns a new prefix and the unchanged rest, without
 /// copying. The checksum stays valid. Input too short to hold the fields is returned unchanged.
 pub fn assign(batch: &Bytes, base_offset: i64, leader_epoch: i32) -> [Bytes; 2] {
-    let Some((&length, _)) = batch.get(8..).and_then(<[u8]>::split_first_chunk::<4>) else {
-        return [Bytes::new(), batch.clone()];
-    };
-    if batch.len() < MAGIC_AT {
-        return [Bytes::new(), batch.clone()];
+    match assigned_prefix(batch, base_offset, leader_epoch) {
+        Some(prefix) => [Bytes::copy_from_slice(&prefix), batch.slice(PREFIX_LEN..)],
+        None => [Bytes::new(), batch.clone()],
     }
-    let mut front = BytesMut::with_capacity(MAGIC_AT);
-    front.put_i64(base_offset);
-    front.put_slice(&length);
-    front.put_i32(leader_epoch);
-    [front.freeze(), batch.slice(MAGIC_AT..)]
+}
+
+/// The bytes of a batch up to the end of its leader epoch.
+pub const PREFIX_LEN: usize = MAGIC_AT;
+
+/// What [`assign`] puts in place of the first bytes. `None` if there are too few.
+pub fn assigned_prefix(
+    batch: &[u8],
+    base_offset: i64,
+    leader_epoch: i32,
+) -> Option<[u8; PREFIX_LEN]> {
+    let mut prefix = *batch.first_chunk()?;
+    *<[u8]>::first_chunk_mut(&mut prefix)? = base_offset.to_be_bytes();
+    *<[u8]>::last_chunk_mut(&mut prefix)? = leader_epoch.to_be_bytes();
+    Some(prefix)
 }
 
 /// Returns the header that gives every record of `batch` the log append time `now_ms`.

@@ -28,7 +28,7 @@ mod validate;
 
 pub use builder::{BatchBuilder, recompress};
 pub use codec::Compression;
-pub use header::{Attributes, BatchHeader, HEADER_LEN, assign, split};
+pub use header::{Attributes, BatchHeader, HEADER_LEN, PREFIX_LEN, assign, assigned_prefix, split};
 pub use header::{checksum, stamp_append_time, without_transaction};
 pub use lookup::{LookupError, greatest_timestamp, lookup_greatest, lookup_timestamp};
 pub use marker::{MARKER_LEN, Marker};

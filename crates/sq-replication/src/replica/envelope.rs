@@ -57,14 +57,13 @@ pub(super) fn decode_batch(batch: &Batch) -> Option<(Entry, u64)> {
 
 /// The entry in a replica's frame and the high watermark stored with it; `None` if it has none.
 pub fn decode_envelope(frame: &StoredFrame) -> Option<(Entry, u64)> {
-    let mut envelope = frame.payload.head(ENVELOPE_LEN);
-    if envelope.len() < ENVELOPE_LEN || envelope.get_u8() != VERSION {
-        return None;
-    }
-    let payload: Bytes = match frame.payload.parts() {
-        [head, payload] if head.len() == ENVELOPE_LEN => payload.clone(),
-        _ => frame.payload.to_bytes().slice(ENVELOPE_LEN..),
+    let split = |whole: &Bytes| Some((*whole.first_chunk()?, whole.slice(ENVELOPE_LEN..)));
+    let (envelope, payload): ([u8; ENVELOPE_LEN], _) = match frame.payload.parts() {
+        [whole] => split(whole)?,
+        [head, payload] if head.len() == ENVELOPE_LEN => (*head.first_chunk()?, payload.clone()),
+        _ => split(&frame.payload.to_bytes())?,
     };
+    let mut envelope = envelope.strip_prefix(&[VERSION])?;
     let (offset, high_watermark) = (envelope.get_u64(), envelope.get_u64());
     let entry = Entry {
         offset,

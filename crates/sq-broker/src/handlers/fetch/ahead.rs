@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sq_partition::PartitionReader;
-use sq_sim::Clock;
 use sq_util::budget::Budget;
 use tokio::sync::oneshot;
 
@@ -16,8 +15,9 @@ use super::rack::Redirects;
 use super::request::ReadPosition;
 use super::session::SessionSlot;
 use super::short_polls::ShortPolls;
+use crate::broker::Broker;
 use crate::lag::Fetcher;
-use crate::large_reads::LargeReads;
+use crate::wakeups::SharedTimer;
 
 /// How long the batches are kept for the next fetch.
 const HOLD_TIME: Duration = Duration::from_secs(1);
@@ -25,11 +25,13 @@ const HOLD_TIME: Duration = Duration::from_secs(1);
 /// Smaller responses do not trigger a read-ahead.
 const MIN_BYTES: usize = 128 << 10;
 
-/// A connection's read-ahead, for at most one position, its reads from other brokers, its
-/// fetch session, its redirects and its positions.
+/// A connection's read-ahead, its reads from other brokers, its fetch session, its redirects and its positions.
 #[derive(Debug, Default)]
 pub(crate) struct ReadAhead {
-    planned: Mutex<Option<Planned>>,
+    /// At most one for each partition.
+    planned: Mutex<Vec<Planned>>,
+    /// For the wait of a long poll.
+    pub(super) timer: SharedTimer,
     pub(super) background: BackgroundReads,
     pub(super) session: SessionSlot,
     pub(super) redirects: Redirects,
@@ -51,23 +53,24 @@ impl ReadAhead {
         bytes >= MIN_BYTES && bytes >= room / 2
     }
 
-    /// Starts a read, which replaces any other. Skipped if memory is short.
+    /// Starts a read. Skipped if memory is short, or the partition has one.
     pub(super) fn plan(
         &self,
+        broker: &Broker,
         place: ReadPosition,
         reader: PartitionReader,
         memory: &Budget,
-        reads: Arc<LargeReads>,
-        clock: Arc<dyn Clock>,
     ) {
-        if memory.is_wanted() {
+        let mut planned = self.planned.lock();
+        if memory.is_wanted() || planned.iter().any(|p| p.place.is_same_partition(&place)) {
             return;
         }
         let Some(mut held) = memory.try_take(place.room) else {
             return;
         };
         let (call, called) = oneshot::channel();
-        *self.planned.lock() = Some(Planned { place, call });
+        planned.push(Planned { place, call });
+        let (reads, clock) = (Arc::clone(&broker.large_reads), Arc::clone(&broker.clock));
         let memory = memory.clone();
         sq_sim::task::spawn(async move {
             let end = reader.high_watermark();
@@ -108,24 +111,15 @@ impl ReadAhead {
 
     /// Asks for the batches read ahead at `place`, if any. The read may still fail.
     pub(super) fn claim(&self, place: ReadPosition) -> Option<oneshot::Receiver<Ready>> {
-        let planned = self
-            .planned
-            .lock()
-            .take_if(|planned| planned.place == place)?;
-        let call = planned.call;
+        let mut planned = self.planned.lock();
+        let call = planned.extract_if(.., |p| p.place == place).next()?.call;
         let (answer, answered) = oneshot::channel();
         call.send(answer).ok()?;
         Some(answered)
     }
 
-    /// Discards the read-ahead unless its position is `wanted`.
-    pub(super) fn forget_unless(&self, wanted: impl FnOnce(&ReadPosition) -> bool) {
-        let mut ahead = self.planned.lock();
-        if ahead
-            .as_ref()
-            .is_some_and(|planned| !wanted(&planned.place))
-        {
-            *ahead = None;
-        }
+    /// Discards the reads whose positions are not `wanted`.
+    pub(super) fn forget_unless(&self, wanted: impl Fn(&ReadPosition) -> bool) {
+        self.planned.lock().retain(|planned| wanted(&planned.place));
     }
 }

@@ -6,10 +6,14 @@
 
 mod ahead;
 mod background;
+#[cfg(test)]
+mod cold_tests;
+mod look_ahead;
 mod offsets_view;
 mod partitions;
 mod rack;
 mod read;
+mod records;
 mod replicated;
 mod request;
 mod session;
@@ -44,6 +48,8 @@ pub(super) use session::NO_SESSION;
 /// How long a fetch without a `max_wait` gives opening partitions and remote reads, if it has
 /// nothing else to return. It is a single read rather than a poll, and they are part of that read.
 const OPEN_WAIT: Duration = Duration::from_secs(1);
+
+const LEAST_WAIT: Duration = Duration::from_millis(1);
 
 /// How often a waiting fetch checks whether request memory is short.
 const MEMORY_CHECK: Duration = Duration::from_secs(1);
@@ -188,7 +194,7 @@ async fn serve_within_quota(
         let mut turn = tokio::select! {
             biased;
             turn = meter.fetch_turn() => turn,
-            () = wait_out(broker, broker.clock.now() + request::MAX_WAIT) => None,
+            () = wait_out(broker, caller, broker.clock.now() + request::MAX_WAIT) => None,
             // An error means that the connection is closed.
             _ = hurry.wait_for(|hurry| *hurry) => None,
         };
@@ -253,7 +259,7 @@ async fn serve(
     };
     let (wakeups, background) = (Arc::clone(&partitions.wakeups), &caller.ahead.background);
     let mut hurry = caller.hurry.clone();
-    let mut timer = std::pin::pin!(wait_out(broker, deadline));
+    let mut timer = std::pin::pin!(wait_out(broker, caller, deadline));
     let mut interruption = std::pin::pin!(caller.ahead.short_polls.interruption(&*broker.clock));
     // Without a wait of its own, the fetch is one read that must not end early.
     let is_poll = !fetch.max_wait.is_zero();
@@ -338,10 +344,11 @@ async fn pass(
 
 /// Waits until `deadline`, but at most a second while others need request memory: requests queued
 /// after this fetch hold some until it is answered.
-async fn wait_out(broker: &Broker, deadline: Instant) {
+async fn wait_out(broker: &Broker, caller: &Caller, deadline: Instant) {
     loop {
         let now = broker.clock.now();
-        sleep_until(broker, deadline.min(now + MEMORY_CHECK)).await;
+        let until = deadline.clamp(now + LEAST_WAIT, now + MEMORY_CHECK);
+        caller.ahead.timer.sleep_until(&broker.clock, until).await;
         if broker.clock.now() >= deadline || broker.request_memory.is_wanted() {
             return;
         }
@@ -350,7 +357,7 @@ async fn wait_out(broker: &Broker, deadline: Instant) {
 
 async fn sleep_until(broker: &Broker, deadline: Instant) {
     let left = deadline.saturating_duration_since(broker.clock.now());
-    broker.clock.sleep(left.max(Duration::from_millis(1))).await;
+    broker.clock.sleep(left.max(LEAST_WAIT)).await;
 }
 
 /// A full response has every partition, in the request's order.
@@ -388,7 +395,7 @@ fn respond(
             aborted: read.aborted,
             preferred_replica: read.redirect.map(|redirect| redirect.broker),
             current_leader: None,
-            records: read.records,
+            records: read.records.buffers,
         });
     });
     answer

@@ -10,6 +10,7 @@ use sq_sim::Instant;
 use super::ahead::ReadAhead;
 use super::background::top_up;
 use super::read::{Offsets, Outcome, Pass, Read, error_code};
+use super::records::Records;
 use super::request::{Fetch, FetchTarget};
 use crate::broker::Broker;
 
@@ -65,7 +66,11 @@ impl Pass {
         let cut_off_at = (next < end * SLOTS).then_some(wanted.asked.max_bytes);
         self.add_readable(bytes.max(cut_off_at.unwrap_or(0)));
         Ok(Read {
-            records: vec![records],
+            // No metric shows an internal topic.
+            records: Records {
+                buffers: vec![records],
+                count: 0,
+            },
             // The read may include records appended after `end` was sampled.
             ..offsets(end.max(next.div_ceil(SLOTS))).into()
         })

@@ -255,6 +255,8 @@ impl Partitions {
             let entry = self.entries.get_mut(slot)?;
             let partition = entry.target.partition();
             entry.appended_bytes = partition.map_or(0, Partition::appended_bytes);
+            let offset = entry.target.asked.offset;
+            entry.target.was_at_end = entry.offsets.is_some_and(|seen| seen.stable <= offset);
             Some(entry.target.clone())
         });
         targets.collect()
@@ -271,7 +273,8 @@ impl Partitions {
             if std::mem::replace(&mut entry.offsets, offsets) != offsets {
                 self.news.insert(*slot);
             }
-            entry.is_plain = read.is_some_and(|read| read.records.is_empty() && !read.is_urgent());
+            entry.is_plain =
+                read.is_some_and(|read| read.records.buffers.is_empty() && !read.is_urgent());
             if !entry.is_plain
                 || offsets.is_none_or(|offsets| offsets.end != entry.target.asked.offset)
             {
@@ -338,7 +341,8 @@ impl Partitions {
             if let Ok(read) = outcome
                 && let Some(traffic) = self.entries.get(*slot).and_then(|e| e.target.traffic())
             {
-                traffic.fetched.add_batches(&read.records);
+                let records = &read.records;
+                (traffic.fetched).add(records.count, records.size_bytes() as u64);
             }
         }
     }
@@ -351,18 +355,22 @@ impl Partitions {
         outcomes: Vec<(usize, Outcome)>,
         mut visit: impl FnMut(&Arc<TopicKey>, i32, Outcome),
     ) {
-        let mut outcomes = BTreeMap::from_iter(outcomes);
+        let outcomes = outcomes
+            .into_iter()
+            .map(|(slot, outcome)| (slot, Some(outcome)));
+        let mut outcomes = Vec::from_iter(outcomes);
+        outcomes.sort_unstable_by_key(|(slot, _)| *slot);
         let mut news = std::mem::take(&mut self.news);
         if !is_full {
-            news.extend(outcomes.keys());
+            news.extend(outcomes.iter().map(|(slot, _)| slot));
             self.order = news.into_iter().collect();
         }
         for slot in &self.order {
             if let Some(entry) = self.entries.get(*slot) {
                 let outcome = match entry.offsets {
                     Some(offsets) if entry.is_plain => Ok(offsets.into()),
-                    _ => outcomes
-                        .remove(slot)
+                    _ => (outcomes.binary_search_by_key(slot, |(slot, _)| *slot).ok())
+                        .and_then(|at| outcomes.get_mut(at)?.1.take())
                         .unwrap_or(Err(ResponseError::UnknownServerError)),
                 };
                 visit(&entry.topic, entry.target.asked.partition, outcome);

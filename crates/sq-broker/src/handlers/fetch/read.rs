@@ -1,10 +1,10 @@
 //! One pass over the partitions of a fetch.
 
 use std::ops::RangeInclusive;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use sq_partition::follower::Outcomes;
 use sq_partition::state::leader_epochs::EpochEnd;
 use sq_partition::{Partition, PartitionReader, ReadError, StoredBatch, Unavailable};
@@ -15,7 +15,9 @@ use sq_util::budget::{Budget, MemoryPermit};
 
 use super::ahead::ReadAhead;
 use super::background::{Finished, Ready, State, size_bytes, top_up};
+use super::look_ahead::LookAhead;
 use super::rack::Redirect;
+use super::records::Records;
 use super::request::{Fetch, FetchTarget, ReadPosition};
 use super::sleep_until;
 use crate::broker::Broker;
@@ -68,7 +70,7 @@ pub(super) struct Read {
     /// Set if the client has read records that the log no longer has.
     pub(super) diverging: Option<EpochEnd>,
     pub(super) redirect: Option<Redirect>,
-    pub(super) records: Vec<Bytes>,
+    pub(super) records: Records,
     /// The offset after them.
     pub(super) next_offset: Option<u64>,
 }
@@ -87,7 +89,7 @@ impl From<Offsets> for Read {
             aborted: Vec::new(),
             diverging: None,
             redirect: None,
-            records: Vec::new(),
+            records: Records::default(),
             next_offset: None,
         }
     }
@@ -97,6 +99,7 @@ pub(super) type Outcome = Result<Read, ResponseError>;
 
 /// The result of a pass.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(super) struct Pass {
     /// By the partition's slot.
     pub(super) outcomes: Vec<(usize, Outcome)>,
@@ -121,6 +124,8 @@ pub(super) struct Pass {
     pub(super) is_held_back: bool,
     /// The first partition whose data did not fit.
     pub(super) no_room_at: Option<usize>,
+    /// Whether a batch has not fit into what was left of a well-filled response.
+    is_full: bool,
     /// The byte limit: the requested one, or less if memory is short.
     pub(super) max_bytes: usize,
     /// The memory that the batches take.
@@ -152,6 +157,7 @@ impl Pass {
             background: Vec::new(),
             is_held_back: false,
             no_room_at: None,
+            is_full: false,
             max_bytes: fetch.max_bytes.min(fair_share(&fetch.budget)),
             budget: fetch.budget.clone(),
             memory: MemoryPermit::nothing(),
@@ -159,16 +165,15 @@ impl Pass {
         };
         let remote_bytes = pass.remote_bytes(broker);
         ahead.background.retain_for(fetch, remote_bytes);
-        for at in (start..fetch.wanted.len()).chain(0..start) {
-            let Some(wanted) = fetch.wanted.get(at) else {
-                continue;
-            };
+        let mut look_ahead = LookAhead::new(&fetch.wanted, start);
+        while let Some((at, wanted)) = look_ahead.next(broker, ahead, &pass) {
             let place = (fetch, wanted, at);
             let opening = pass.opening;
             let mut outcome = if wanted.is_offsets_view() {
                 Box::pin(pass.read_offsets_view(broker, ahead, place, deadline)).await
             } else {
-                pass.read(broker, ahead, place, deadline).await
+                let read = pin!(pass.read(broker, ahead, place, deadline));
+                look_ahead.watch(read).await
             };
             if matches!(outcome, Err(ResponseError::NotLeaderOrFollower))
                 && let redirect @ Some(_) = fetch.locality.way_back(wanted)
@@ -185,8 +190,8 @@ impl Pass {
             pass.outcomes.push((wanted.slot, outcome));
         }
         if let Some((place, reader)) = pass.next_read.take() {
-            let (reads, clock) = (Arc::clone(&broker.large_reads), Arc::clone(&broker.clock));
-            ahead.plan(place, reader, &pass.budget, reads, clock);
+            ahead.forget_unless(|_| false);
+            ahead.plan(broker, place, reader, &pass.budget);
         }
         pass
     }
@@ -302,7 +307,11 @@ impl Pass {
         };
         match found? {
             Found::Batches(ready) => return Ok(Some(ready)),
-            Found::NoRoom => self.had_no_room(wanted, at),
+            Found::NoRoom => {
+                let left = self.max_bytes.saturating_sub(self.bytes);
+                self.is_full |= left < wanted.asked.max_bytes.min(self.bytes);
+                self.had_no_room(wanted, at);
+            }
             Found::Later => {
                 self.is_reading = true;
                 if matches!(ahead.background.state(place), State::Absent) {
@@ -315,6 +324,10 @@ impl Pass {
 
     /// The bytes that a partition may add to the response.
     pub(super) fn room(&self, wanted: &FetchTarget) -> usize {
+        // Only a read shows that a batch is too large, and a partition with a backlog would take it from the disk.
+        if self.is_full && !wanted.was_at_end {
+            return 0;
+        }
         let left = self.max_bytes.saturating_sub(self.bytes);
         wanted.asked.max_bytes.min(left)
     }
@@ -546,6 +559,7 @@ pub(super) fn error_code(
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
     use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
     use kafka_protocol::messages::{FetchRequest, TopicName as WireName};
     use sq_config::Settings;
@@ -644,13 +658,7 @@ mod tests {
             let (ahead, memory) = (ReadAhead::default(), &broker.fetch_memory);
             let plan = || {
                 let reader = topic.partition(0).unwrap().try_readable().unwrap();
-                ahead.plan(
-                    place,
-                    reader,
-                    memory,
-                    broker.large_reads.clone(),
-                    Arc::new(clock.clone()),
-                );
+                ahead.plan(&broker, place, reader, memory);
             };
             fs.take_trace();
             plan();

@@ -17,6 +17,7 @@ use sq_util::budget::Budget;
 use uuid::Uuid;
 
 use super::rack::Locality;
+use super::records::Records;
 use crate::broker::Broker;
 use crate::handlers::{Authorizer, READ_COMMITTED, check_leader_epoch, text};
 use crate::large_reads::LargeReads;
@@ -179,6 +180,8 @@ pub(super) struct FetchTarget {
     /// Its number among the connection's partitions.
     pub(super) slot: usize,
     pub(super) asked: Asked,
+    /// Whether the client has all that the last read of the partition saw.
+    pub(super) was_at_end: bool,
     source: Result<Arc<Topic>, ResponseError>,
 }
 
@@ -221,6 +224,7 @@ impl FetchTarget {
         Self {
             slot,
             asked,
+            was_at_end: false,
             source: Err(ResponseError::UnknownTopicOrPartition),
         }
     }
@@ -252,15 +256,12 @@ impl FetchTarget {
         self.source.as_ref().ok()?.partition(self.asked.partition)
     }
 
-    /// The buffers of the batches that were read.
-    pub(super) fn for_client(&self, batches: &[sq_partition::StoredBatch]) -> Vec<bytes::Bytes> {
-        let mut parts = Vec::with_capacity(batches.len());
-        if let Ok(topic) = &self.source {
-            for batch in batches {
-                topic.add_for_client(batch, &mut parts);
-            }
+    pub(super) fn for_client(&self, batches: &[StoredBatch]) -> Records {
+        let topic = self.source.as_ref().ok();
+        match topic.filter(|topic| topic.has_absences()) {
+            Some(topic) => Records::of(batches, Some(&|epoch| topic.client_epoch(epoch))),
+            None => Records::of(batches, None),
         }
-        parts
     }
 
     /// The topic's counters, if it was resolved.

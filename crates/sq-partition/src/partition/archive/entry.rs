@@ -37,9 +37,7 @@ pub fn encode(from: u64, batch: &StoredBatch) -> Entry {
         .map(|ms| !(ms.min(MAX_CORRECTED_MS) + 1));
     payload.put_u64(annotations.aborted_from.or(corrected).unwrap_or(u64::MAX));
     payload.put_u64(annotations.deadline_ms.unwrap_or(u64::MAX));
-    for part in batch.parts() {
-        payload.put_slice(part);
-    }
+    batch.copy_to(&mut payload);
     let count = u32::try_from(batch.end_offset - from).unwrap_or(u32::MAX);
     let mut entry = Entry::new(payload.into(), count, batch.max_timestamp_ms);
     entry.offset = from;
@@ -71,6 +69,7 @@ pub fn decode(entry: &Entry) -> Option<StoredBatch> {
         base_offset: base_offset.filter(|base| *base < entry.end())?,
         end_offset: entry.end(),
         max_timestamp_ms: entry.max_timestamp_ms,
+        prefix: None,
         payload: batch.into(),
         append_time_ms: entry.append_time_ms,
         archived: Some(annotations),
@@ -84,6 +83,7 @@ pub fn gap(offsets: Range<u64>, leader_epoch: i32, append_time_ms: u64) -> Store
         base_offset: offsets.start,
         end_offset: offsets.start + u64::from(count.unsigned_abs()),
         max_timestamp_ms: -1,
+        prefix: None,
         payload: empty_batch(offsets.start.cast_signed(), count, leader_epoch).into(),
         append_time_ms,
         archived: Some(Annotations::default()),
@@ -92,7 +92,7 @@ pub fn gap(offsets: Range<u64>, leader_epoch: i32, append_time_ms: u64) -> Store
 
 /// Replaces the bytes of `batch` with those of a thinned copy.
 pub fn replace_bytes(batch: &mut StoredBatch, bytes: Bytes) {
-    batch.payload = bytes.into();
+    (batch.prefix, batch.payload) = (None, bytes.into());
 }
 
 /// Removes the records below `start` from a batch that a trim has cut. `None` if none is left.
