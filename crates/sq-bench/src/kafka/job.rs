@@ -7,7 +7,9 @@ use sq_protocol::batch::Compression;
 use super::results::Figure;
 use super::session::Session;
 use super::subject::Mode;
-use super::{cost_clients, cost_raw, cost_tls, disk_jobs, failover, faults, loads, perf, share};
+use super::{
+    cost_clients, cost_raw, cost_reads, cost_tls, disk_jobs, failover, faults, loads, perf, share,
+};
 
 /// In the order of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -92,6 +94,10 @@ pub(super) enum Job {
     SmallTransactions,
     /// Offset commits of eight groups (--cost).
     Commits,
+    /// Reading 200 partitions from their start (--cost).
+    CatchUpWide,
+    /// Offsets by time in 200 partitions (--cost).
+    Lookups,
     /// librdkafka produces over TLS at full speed (--cost, standalone).
     TlsProduce,
     /// It reads such records again and again (--cost, standalone).
@@ -161,6 +167,8 @@ impl Job {
             Self::Producers1000 => cost_raw::producers(session),
             Self::SmallTransactions => cost_clients::transactions(session),
             Self::Commits => cost_clients::commits(session),
+            Self::CatchUpWide => cost_reads::catch_up(session),
+            Self::Lookups => cost_reads::lookups(session),
             Self::TlsProduce => cost_tls::produce(session),
             Self::TlsFetch => cost_tls::fetch(session),
             Self::Compaction => cost_raw::compaction(session),
@@ -276,7 +284,11 @@ impl Job {
             | Self::TlsFetch
             | Self::SmallTransactions
             | Self::Commits => 3,
-            Self::Wide1000 | Self::Tail1000 | Self::Disk1000 => 4,
+            Self::Wide1000
+            | Self::Tail1000
+            | Self::Disk1000
+            | Self::CatchUpWide
+            | Self::Lookups => 4,
             Self::Memory
             | Self::KillLeader
             | Self::SlowDisk

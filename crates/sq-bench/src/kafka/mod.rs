@@ -14,6 +14,7 @@ mod chart;
 mod cost;
 mod cost_clients;
 mod cost_raw;
+mod cost_reads;
 mod cost_tls;
 mod disk_jobs;
 mod failover;
