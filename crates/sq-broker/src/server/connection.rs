@@ -426,7 +426,8 @@ impl Connection {
         // An error means that the stop sender was dropped.
         let stopped = pin!(own_stop.wait_for(|stop| *stop).map(drop));
         let mut stopped = WhenWoken::new(stopped);
-        loop {
+        // `stopped` learns of a stop a moment after the last request may have. The next would overtake a batch that was refused for it.
+        while !*stop.borrow() {
             slot.activity.set_answering();
             sq_sim::rounds::cooperate().await;
             let next = tokio::select! {
@@ -486,6 +487,7 @@ impl Connection {
                 memory,
             });
         }
+        Ok(None)
     }
 
     /// Completes once the connection is idle, and its only use was a transaction coordinator that has moved.

@@ -260,3 +260,29 @@ fn responses_that_are_ready_together_share_a_write() {
         assert_eq!(writes_for(&malformed).await, (false, vec![3 * one]));
     });
 }
+
+#[test]
+fn no_request_starts_between_a_stop_and_its_wake_up() {
+    block_on(async {
+        let ((broker, _clock), stop) = (start().await, watch::Sender::new(false));
+        let request = frame(
+            0,
+            &kafka_protocol::messages::DescribeClusterRequest::default(),
+        );
+        let (mut client, reader) = tokio::io::duplex(1 << 10);
+        let (mut writes, peer) = (Writes(Vec::new()), ([127, 0, 0, 1], 1).into());
+        let served = serve_connection(&broker, peer, reader, &mut writes, stop.subscribe());
+        let sent = async {
+            client.write_all(&request).await.unwrap();
+            tokio::task::yield_now().await;
+            stop.send_if_modified(|stop| {
+                *stop = true;
+                false
+            });
+            client.write_all(&request.repeat(2)).await.unwrap();
+            drop(client);
+        };
+        tokio::join!(biased; served, sent).0.unwrap();
+        assert_eq!(writes.0.iter().sum::<usize>(), 2 * writes.0[0]);
+    });
+}
