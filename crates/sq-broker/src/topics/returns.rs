@@ -44,7 +44,7 @@ impl Topic {
     }
 
     /// Whether [`client_epoch`](Self::client_epoch) may change an epoch.
-    pub(crate) fn has_absences(&self) -> bool {
+    pub(crate) fn has_returned(&self) -> bool {
         self.returns.is_some()
     }
 

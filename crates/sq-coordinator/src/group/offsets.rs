@@ -139,6 +139,7 @@ impl Groups {
         let after = record.committed.as_ref().map_or(0, Committed::bytes);
         let old = match record.committed {
             Some(committed) => {
+                // `get_or_create` copies the id, and this runs for each partition of a commit.
                 let group = match self.by_id.get_mut(id) {
                     Some(group) => group,
                     None => self.get_or_create(id),

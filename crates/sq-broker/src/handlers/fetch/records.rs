@@ -42,11 +42,11 @@ impl Records {
                     copied.extend_from_slice(buffer);
                 }
             } else {
-                records.take(&mut copied);
+                records.flush(&mut copied);
                 records.buffers.extend_from_slice(rest);
             }
         }
-        records.take(&mut copied);
+        records.flush(&mut copied);
         // Afterwards, when a copy has brought the headers into the CPU's cache.
         let headers = batches.iter().filter_map(StoredBatch::header);
         let counted = headers.filter(|header| !header.attributes.is_control());
@@ -56,7 +56,7 @@ impl Records {
         records
     }
 
-    fn take(&mut self, copied: &mut BytesMut) {
+    fn flush(&mut self, copied: &mut BytesMut) {
         if !copied.is_empty() {
             self.buffers.push(copied.split().freeze());
         }

@@ -258,7 +258,7 @@ impl FetchTarget {
 
     pub(super) fn for_client(&self, batches: &[StoredBatch]) -> Records {
         let topic = self.source.as_ref().ok();
-        match topic.filter(|topic| topic.has_absences()) {
+        match topic.filter(|topic| topic.has_returned()) {
             Some(topic) => Records::of(batches, Some(&|epoch| topic.client_epoch(epoch))),
             None => Records::of(batches, None),
         }

@@ -312,8 +312,10 @@ async fn queue(
     };
     let log_append_time = topic.timestamp_type == TimestampType::LogAppendTime;
     let batch = NewBatch::with_timestamp_type(records, &header, log_append_time).holding(memory);
-    let timer = SharedTimer::default();
-    let expired = expired(&timer, &broker.clock, deadline);
+    let clock = &broker.clock;
+    let expired = expired(deadline, |at| {
+        clock.sleep(at.saturating_duration_since(clock.now()))
+    });
     let pending = partition.submit_until(batch, expired).await?;
     let stamped_by = log_append_time.then(|| partition.clone());
     let is_stricter = header.attributes.is_transactional() && !partition.syncs_transactions();
@@ -397,7 +399,7 @@ impl Produced {
                 biased;
                 // A cooperative yield must not be mistaken for a pending commit.
                 committed = tokio::task::unconstrained(queued.committed()) => committed,
-                () = expired(timer, &self.clock, self.deadline) => Err(AppendError::TimedOut.into()),
+                () = expired(self.deadline, |at| timer.sleep_until(&self.clock, at)) => Err(AppendError::TimedOut.into()),
             },
             Err(rejection) => Err(rejection),
         };
@@ -430,9 +432,12 @@ fn first_failure(topics: &[TopicProduceResponse]) -> Option<ProduceFailed> {
     })
 }
 
-async fn expired(timer: &SharedTimer, clock: &Arc<dyn Clock>, deadline: Option<Instant>) {
+async fn expired<F: Future<Output = ()>>(
+    deadline: Option<Instant>,
+    sleep_until: impl FnOnce(Instant) -> F,
+) {
     match deadline {
-        Some(deadline) => timer.sleep_until(clock, deadline).await,
+        Some(deadline) => sleep_until(deadline).await,
         None => std::future::pending().await,
     }
 }
