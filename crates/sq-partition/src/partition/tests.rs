@@ -607,6 +607,38 @@ fn an_idle_log_writes_one_sync_marker() {
 }
 
 #[test]
+fn a_partition_that_rests_after_a_burst_gets_one_recovery_point() {
+    block_on(async {
+        let machine = Machine {
+            segment_bytes: 8 << 20,
+            ..Machine::new(1)
+        };
+        let partition = machine.start();
+        let points_in = async |seconds| {
+            machine.fs.take_trace();
+            pass(&machine.clock, Duration::from_secs(seconds)).await;
+            let is_point = |path: &Path| path.to_string_lossy().contains(".point");
+            let trace = machine.fs.take_trace().into_iter();
+            (trace.filter(|op| op.kind == OpKind::WriteAt && is_point(&op.path))).count()
+        };
+        // The KiB of a burst, and the points in the next two minutes.
+        for (kib, points) in [(1200, 1), (600, 0), (600, 1)] {
+            let bytes = batch(None, 1, 100 << 10);
+            let header = BatchHeader::parse(&bytes).unwrap();
+            for _ in 0..kib / 100 {
+                let pending = partition
+                    .submit(NewBatch::new(bytes.clone(), &header))
+                    .await;
+                in_time(&machine.clock, pending.unwrap().committed())
+                    .await
+                    .unwrap();
+            }
+            assert_eq!(points_in(120).await, points, "{kib} KiB");
+        }
+    });
+}
+
+#[test]
 fn a_log_that_waits_for_a_slow_sync_is_not_idle() {
     block_on(async {
         let machine = Machine::new(1);

@@ -79,7 +79,7 @@ struct Writer {
     state: WriterState,
     /// The records that this process has confirmed from the staging log.
     staged_records: u64,
-    /// Calls of `mark_if_idle` since the last append, until one has written the marker.
+    /// Calls of `mark_if_idle` since the last append, until nothing is left for it to write.
     idle_checks: Option<u8>,
     /// Set while its cached entries cannot be written.
     rewrites: Option<Box<Rewrites>>,
@@ -399,7 +399,7 @@ impl Replica {
     }
 
     /// Writes a sync marker once appends have paused, so that later damage to the last entry is
-    /// not mistaken for a torn write.
+    /// not mistaken for a torn write. The recovery point of a burst follows when it is due.
     pub(super) async fn mark_if_idle(&self, disk: &Disk) -> Result<(), ReplicaError> {
         let Ok(mut writer) = self.writer.try_lock() else {
             return Ok(());
@@ -425,14 +425,19 @@ impl Replica {
                 return Ok(());
             }
         }
-        writer.idle_checks = None;
-        disk.work.appended.lock().remove(&self.key);
-        if let Writer {
-            wal: Some(wal),
-            state: WriterState::Open,
+        let Writer {
+            wal,
+            state,
+            idle_checks,
             ..
-        } = &mut *writer
-        {
+        } = &mut *writer;
+        let mut open = wal.as_mut().filter(|_| *state == WriterState::Open);
+        let next_point = open.as_mut().and_then(|wal| wal.reach_idle_point());
+        *idle_checks = next_point.map(|_| 0);
+        if next_point.is_none() {
+            disk.work.appended.lock().remove(&self.key);
+        }
+        if let Some(wal) = open {
             let turn = disk.turns.begin(&self.turn);
             wal.mark().await?;
             disk.turns.complete(turn);

@@ -1,4 +1,4 @@
-//! Syncs outside the append path: the idle sync marker, the interval sync and the final sync.
+//! Syncs outside the append path: an idle log's sync marker and recovery point, the interval sync and the final sync.
 //!
 //! Timer tasks exist only while work is pending, so idle partitions have none.
 
@@ -24,6 +24,7 @@ const WATCH_PERIOD: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(super) struct FlushTimers {
     marker: bool,
+    point: bool,
     sync: bool,
 }
 
@@ -101,7 +102,7 @@ struct Timer {
 }
 
 impl Timer {
-    /// Writes a sync marker after a period without appends. Polls, so that appends reset no timer.
+    /// Writes a sync marker after a period without appends, and later the recovery point of a burst. Polls, so that appends reset no timer.
     async fn mark_when_idle(self, mut seen: u64) -> Option<()> {
         let open = loop {
             self.clock.sleep(self.period).await;
@@ -122,10 +123,19 @@ impl Timer {
                     // Harmless: the next append or recovery records the same.
                     tracing::warn!(id = %appender.id, %error, "cannot write a sync marker");
                 }
-                Some(())
+                // The timer of an earlier pause may still run.
+                (!appender.timers.point).then(|| reach_idle_point(head, appender))?
             })
         });
-        marked.await.ok()?
+        let mut pause = marked.await.ok()??;
+        drop(open);
+        loop {
+            self.clock.sleep(pause).await;
+            let open = self.partition.upgrade()?.log_now().ok()?;
+            let reached = (open.log)
+                .with_writer(|head, appender| Box::pin(async { reach_idle_point(head, appender) }));
+            pause = reached.await.ok()??;
+        }
     }
 
     async fn sync_until_durable(self) -> Option<()> {
@@ -150,6 +160,15 @@ impl Timer {
             pause = next.await.ok()??;
         }
     }
+}
+
+/// Returns when to call it again.
+fn reach_idle_point(head: &mut Option<PartitionHead>, appender: &mut Appender) -> Option<Duration> {
+    let writer = head.as_mut()?.writer_mut();
+    let pause = writer.reach_idle_point();
+    appender.timers.point = pause.is_some();
+    appender.tasks.schedule_maintenance(writer);
+    pause
 }
 
 /// Rewrites the records of a write-back that has failed, or notes that all are synced. Returns whether to look again.

@@ -153,6 +153,25 @@ async fn a_replica_whose_bypass_is_in_use_is_not_idle() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_replica_that_rests_after_a_burst_gets_a_recovery_point() {
+    for interval in [None, Some(10_000)] {
+        let fs = disk(1);
+        let mut broker = Broker::busy(&fs, interval).await;
+        broker.append(350).await.unwrap();
+        for has_point in [false, true] {
+            for _ in 0..40 {
+                broker.store.mark_idle().await.unwrap();
+                SystemClock.sleep(Duration::from_secs(1)).await;
+            }
+            let mut trace = fs.take_trace().into_iter();
+            let is_written = trace.any(|op| op.path.to_string_lossy().contains(".point"));
+            let is_done = broker.store.work().appended.lock().is_empty();
+            assert_eq!((is_written, is_done), (has_point, has_point));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_suspended_journal_leaves_the_appends_to_the_writer() {
     let fs = disk(1);
     let mut broker = Broker::busy(&fs, None).await;

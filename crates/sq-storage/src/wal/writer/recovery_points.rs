@@ -57,6 +57,27 @@ impl<F: FileSystem> WalWriter<F> {
         }
     }
 
+    /// Queues the recovery point that an idle log is due, since no append will. Returns when to call again.
+    #[doc(hidden)]
+    pub fn reach_idle_point(&mut self) -> Option<Duration> {
+        self.catch_up();
+        self.reach_point();
+        let is_large = |log: &Self| {
+            let is_on = log.next_point_check < u64::MAX && log.segment.is_some();
+            is_on && log.bytes_since_point() >= MAX_LEFT_BYTES
+        };
+        let age_left =
+            (self.last_point.1 + MAX_POINT_AGE).saturating_duration_since(self.clock.now());
+        if is_large(self) {
+            if !age_left.is_zero() {
+                return Some(age_left);
+            }
+            self.leave_point();
+        }
+        let awaits_sync = self.cache.as_ref().is_some_and(|c| c.point.is_some());
+        (awaits_sync || is_large(self)).then_some(MAX_POINT_AGE)
+    }
+
     /// Like `reach_point`, with the lower threshold that applies at a close.
     pub(super) fn reach_last_point(&mut self) {
         let least = self.config.recovery_point_bytes.min(MAX_LEFT_BYTES);
