@@ -5,7 +5,7 @@
 //! per write, in the original buffers.
 //!
 //! Caching is about a fifth of the cost of a journaled append, and most replicas in a cluster are never read. So a
-//! log that nobody has read keeps only the first of its appends that are in the journal or the page cache.
+//! log keeps the appends that are in the journal or the page cache only for a while after its start and after each read.
 //!
 //! An *elastic* cache exceeds its base size only for readers that lag. A tail whose oldest append is due for eviction,
 //! but still lies ahead of a recent reader, moves to a second pool, which only the maximum size bounds.
@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::ops::Range;
 use std::panic::{RefUnwindSafe, UnwindSafe};
+use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
@@ -27,6 +27,8 @@ use crate::wal::format::stored_frame::StoredFrame;
 
 /// The appends that are kept before the first read. They let a consumer find a new segment in the cache.
 const UNREAD_APPENDS: u32 = 16;
+/// The appends that are kept after a read. A consumer that is further behind has most likely left.
+const APPENDS_AFTER_READ: u32 = 1 << 16;
 
 /// An in-memory cache of recent appends, shared by all partitions. Clones share it.
 ///
@@ -197,9 +199,8 @@ impl fmt::Debug for TailCache {
 pub(crate) struct Tail {
     cache: TailCache,
     held: Mutex<Held>,
-    was_read: AtomicBool,
-    /// The appends that were kept before the first read.
-    unread_appends: AtomicU32,
+    /// The appends that are still kept without a read.
+    appends_left: AtomicU32,
 }
 
 #[derive(Debug, Default)]
@@ -285,8 +286,7 @@ impl Tail {
         Arc::new(Self {
             cache,
             held: Mutex::default(),
-            was_read: AtomicBool::new(false),
-            unread_appends: AtomicU32::new(0),
+            appends_left: UNREAD_APPENDS.into(),
         })
     }
 
@@ -297,13 +297,8 @@ impl Tail {
 
     /// Whether to keep an append that is in the journal or the page cache. If not, the tail is emptied, because it would no longer reach the log end.
     pub(crate) fn admit_if_read(self: &Arc<Self>) -> bool {
-        let count = |appends| (appends < UNREAD_APPENDS).then_some(appends + 1);
-        if self.was_read.load(Relaxed)
-            || self
-                .unread_appends
-                .try_update(Relaxed, Relaxed, count)
-                .is_ok()
-        {
+        let count = |left: u32| left.checked_sub(1);
+        if (self.appends_left.try_update(Relaxed, Relaxed, count)).is_ok() {
             return true;
         }
         if self.start().is_some() {
@@ -422,7 +417,7 @@ impl Tail {
         left: &mut usize,
         frames: &mut Vec<StoredFrame>,
     ) -> bool {
-        self.was_read.store(true, Relaxed);
+        self.appends_left.store(APPENDS_AFTER_READ, Relaxed);
         let held = self.held.lock();
         let covers = held.start().is_some_and(|start| start <= offset)
             && held.end().is_some_and(|end| end > offset);
@@ -485,6 +480,18 @@ mod tests {
         }
         let len = bytes.len() as u64;
         WriteBuffer::new(vec![bytes.freeze()].into(), frames.into(), len)
+    }
+
+    #[test]
+    fn a_log_stops_caching_after_its_last_reader_has_left() {
+        let tail = Tail::new(TailCache::default());
+        let kept = || (0..1 << 20).take_while(|_| tail.admit_if_read()).count();
+        assert_eq!(kept(), UNREAD_APPENDS as usize);
+        for _ in 0..2 {
+            tail.push(written(0, &[10]));
+            assert!(tail.read(0, 2, &mut 1, &mut Vec::new()));
+            assert_eq!((kept(), tail.start()), (APPENDS_AFTER_READ as usize, None));
+        }
     }
 
     #[derive(Clone, Debug)]
