@@ -10,7 +10,7 @@ use kafka_protocol::messages::fetch_response::PartitionData;
 use sq_client::request::LATEST;
 use sq_sim::{Clock, SystemClock};
 
-use super::fetch::Fetch;
+use super::fetch::{Fetch, positions_by_leader};
 use super::format::Consumed;
 use super::group::Group;
 use super::plan::{Findings, Planner};
@@ -70,7 +70,8 @@ impl<'a> Consumer<'a> {
         self.commit().await?;
         let mut refreshed = SystemClock.now();
         for round in 0_usize.. {
-            let by_leader = self.positions_by_leader();
+            let unread = self.unread.iter().map(|(at, unread)| (*at, unread));
+            let by_leader = positions_by_leader(&self.client, unread);
             if by_leader.is_empty() || self.has_printed_enough() {
                 break;
             }
@@ -109,18 +110,6 @@ impl<'a> Consumer<'a> {
             Some(Position::Timestamp(ms)) => Some(ms),
             _ => None,
         }
-    }
-
-    fn positions_by_leader(&self) -> Vec<Vec<(Partition<'a>, i64)>> {
-        let mut by_leader = BTreeMap::<_, Vec<_>>::new();
-        for (&(topic, index), unread) in &self.unread {
-            if !unread.is_empty() {
-                let leader = self.client.cached_leader(topic, index);
-                let positions = by_leader.entry(leader).or_default();
-                positions.push(((topic, index), unread.start));
-            }
-        }
-        by_leader.into_values().collect()
     }
 
     /// Call it only when the output is flushed.

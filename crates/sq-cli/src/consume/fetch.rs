@@ -1,6 +1,7 @@
 //! One fetch from the leader of some partitions.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use anyhow::{Context, Result, ensure};
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
@@ -9,6 +10,20 @@ use kafka_protocol::messages::{FetchRequest, FetchResponse};
 
 use super::Partition;
 use crate::cluster_client::{ClusterClient, Isolation, Route, check, is_transient, topic_name};
+
+/// Where to fetch each partition that has unread offsets.
+pub(super) fn positions_by_leader<'a, 'r>(
+    client: &ClusterClient,
+    unread: impl Iterator<Item = (Partition<'a>, &'r Range<i64>)>,
+) -> Vec<Vec<(Partition<'a>, i64)>> {
+    let mut by_leader = BTreeMap::<_, Vec<_>>::new();
+    for ((topic, index), unread) in unread.filter(|(_, unread)| !unread.is_empty()) {
+        let leader = client.cached_leader(topic, index);
+        let positions = by_leader.entry(leader).or_default();
+        positions.push(((topic, index), unread.start));
+    }
+    by_leader.into_values().collect()
+}
 
 pub(super) struct Fetch {
     pub(super) isolation: Isolation,

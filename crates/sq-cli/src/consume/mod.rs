@@ -7,6 +7,7 @@ mod fetch;
 mod format;
 mod group;
 mod json;
+mod last_records;
 mod plan;
 mod position;
 mod print;

@@ -1,16 +1,14 @@
 //! Turns `--partition`, `--from`, `--until` and a group's offsets into the offsets to print.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use anyhow::{Result, ensure};
 use sq_client::request::LATEST;
 
-use super::fetch::Fetch;
 use super::group::Group;
 use super::position::{Position, is_future};
-use super::visible::Visible;
-use super::{ConsumeArgs, Partition, damage};
+use super::{ConsumeArgs, Partition, last_records};
 use crate::cluster_client::{ClusterClient, Isolation, TopicError, quoted};
 use crate::log_offsets::{self, LogOffsets};
 use crate::output::note;
@@ -54,20 +52,27 @@ impl<'a> Planner<'_, 'a> {
             group.load(self.client, &added).await?;
             resumed.extend(added.extract_if(.., |partition| group.offsets.contains_key(partition)));
         }
-        let time_ms = match self.from {
-            Position::Timestamp(ms) => Some(ms),
-            _ => None,
-        };
-        for (partitions, time_ms) in [(resumed, None), (added, time_ms)] {
+        for (partitions, from) in [(resumed, None), (added, Some(self.from))] {
+            let time_ms = match from {
+                Some(Position::Timestamp(ms)) => Some(ms),
+                _ => None,
+            };
             let logs = log_offsets::list(self.client, &partitions, time_ms).await?;
-            let ends = match self.args.isolation {
+            let ends: Vec<_> = match self.args.isolation {
                 Isolation::ReadUncommitted => logs.iter().map(|log| log.end).collect(),
                 level @ Isolation::ReadCommitted => {
                     (self.client.list_offsets(level.into(), &partitions, LATEST)).await?
                 }
             };
-            for ((partition, log), end) in partitions.into_iter().zip(logs).zip(ends) {
-                unread.insert(partition, self.range(partition, log, end).await?);
+            let readable = (logs.iter().zip(ends)).map(|(log, end)| log.start..end.max(log.start));
+            let readable = Vec::from_iter(partitions.into_iter().zip(readable));
+            let starts = self.before_end(from, &readable).await?;
+            let stops = self.before_end(self.args.until, &readable).await?;
+            let counted = starts.into_iter().zip(stops);
+            for (((partition, offsets), log), counted) in
+                readable.into_iter().zip(logs).zip(counted)
+            {
+                unread.insert(partition, self.range(partition, log, offsets.end, counted)?);
             }
         }
         Ok(self.findings)
@@ -88,25 +93,23 @@ impl<'a> Planner<'_, 'a> {
         Ok(all)
     }
 
-    /// The offsets of a partition to print. It is readable up to `end`.
-    async fn range(
+    /// The offsets of a partition to print. It is readable up to `end`. The last two are `--from` and `--until`, if they count from there.
+    fn range(
         &mut self,
         partition @ (topic, index): Partition<'a>,
         log: LogOffsets,
         end: i64,
+        (counted_start, counted_stop): (i64, i64),
     ) -> Result<Range<i64>> {
         let (earliest, latest) = (log.start, log.end);
-        let readable = earliest..end.max(earliest);
         let start = match self.committed(partition, earliest..latest)? {
             Some(offset) => offset,
-            None => self.start(partition, readable.clone(), log).await?,
+            None => self.start(partition, log, counted_start)?,
         };
         let stop = match self.args.until {
             None | Some(Position::Timestamp(_)) => i64::MAX,
             Some(Position::Earliest) => earliest,
-            Some(Position::BeforeEnd(records)) => {
-                self.start_of_last(records, partition, readable).await?
-            }
+            Some(Position::BeforeEnd(_)) => counted_stop,
             Some(Position::Offset(offset)) => {
                 if offset > end {
                     let name = format!("{topic}/{index} (offset {end})");
@@ -161,18 +164,16 @@ impl<'a> Planner<'_, 'a> {
         Ok(Some(offset.max(earliest)))
     }
 
-    async fn start(
+    fn start(
         &mut self,
-        partition @ (topic, index): Partition<'a>,
-        readable: Range<i64>,
+        (topic, index): Partition<'a>,
         log: LogOffsets,
+        counted_start: i64,
     ) -> Result<i64> {
         let (earliest, latest) = (log.start, log.end);
         Ok(match self.from {
             Position::Earliest => earliest,
-            Position::BeforeEnd(records) => {
-                self.start_of_last(records, partition, readable).await?
-            }
+            Position::BeforeEnd(_) => counted_start,
             Position::Timestamp(_) => {
                 self.findings.before_start_time += usize::from(log.at_time.is_none());
                 log.at_time.unwrap_or(latest)
@@ -187,48 +188,17 @@ impl<'a> Planner<'_, 'a> {
         })
     }
 
-    /// Where the last `records` records of `stored` begin. Markers, aborted transactions and
-    /// compaction leave offsets without a record, so it counts backward in growing steps.
-    async fn start_of_last(
+    /// Where a position that counts from the end lies in each partition. Any other gives their ends, without a request.
+    async fn before_end(
         &mut self,
-        records: i64,
-        (topic, partition): Partition<'a>,
-        stored: Range<i64>,
-    ) -> Result<i64> {
-        let (mut missing, mut end, mut step) = (records, stored.end, records);
-        let fetch = Fetch::records(self.args.isolation, 500);
-        while missing > 0 {
-            if end - stored.start <= missing {
-                return Ok(stored.start);
-            }
-            let start = end.saturating_sub(step).max(stored.start);
-            let (mut unread, mut last) = (start..end, VecDeque::new());
-            let limit = usize::try_from(missing)?;
-            while !unread.is_empty() {
-                let position = [((topic, partition), unread.start)];
-                for (_, data) in fetch.send(self.client, &position).await? {
-                    if damage::is_damage(data.error_code) {
-                        unread.start =
-                            damage::next_readable(self.client, topic, partition, &unread).await?;
-                        continue;
-                    }
-                    let mut records = Visible::new(topic, data, unread.start)?;
-                    while let Some(record) = records.next(&mut unread)? {
-                        if last.len() == limit {
-                            last.pop_front();
-                        }
-                        last.push_back(record.offset);
-                    }
-                }
-            }
-            missing -= i64::try_from(last.len())?;
-            end = last
-                .front()
-                .filter(|_| missing == 0)
-                .map_or(start, |at| *at);
-            step = step.saturating_mul(2);
-        }
-        Ok(end)
+        position: Option<Position>,
+        readable: &[(Partition<'a>, Range<i64>)],
+    ) -> Result<Vec<i64>> {
+        let records = match position {
+            Some(Position::BeforeEnd(records)) => records,
+            _ => 0,
+        };
+        last_records::starts(self.client, self.args.isolation, records, readable).await
     }
 }
 

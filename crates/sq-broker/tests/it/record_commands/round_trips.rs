@@ -68,12 +68,18 @@ fn commands_ask_about_many_partitions_at_once() {
         let producers = json("transaction describe --topic t --json");
         assert_eq!(column(&producers, "partition"), json!([3, 35]));
         sq.write("produce t --json", &(0..40).map(record).collect::<String>());
+        sq.write("produce t --json", &(0..40).map(record).collect::<String>());
+        let last = (0..40).map(|n| format!("{n}:{},", ends[n].as_u64().unwrap() + 1));
+        assert_eq!(
+            run("consume t --from -1 -F %p:%o,"),
+            last.collect::<String>()
+        );
         let trimmed = json("topic trim t --all --yes --json");
         assert_eq!(
             column(&trimmed["partitions"], "partition"),
             Value::from_iter(0..40)
         );
-        assert_eq!(trimmed["partitions"][35]["new_start"], 3);
+        assert_eq!(trimmed["partitions"][35]["new_start"], 4);
         assert_eq!(sq.text("consume t"), "");
     });
 }
