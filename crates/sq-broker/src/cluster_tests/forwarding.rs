@@ -11,15 +11,19 @@ use kafka_protocol::messages::{
     TxnOffsetCommitRequest,
 };
 use sq_coordinator::group::testing::{all_offsets, commit};
-use sq_meta::{AccessChange, Acl, Operation};
+use sq_meta::{AccessChange, Acl, Operation, RELEASED_LEVEL};
+use sq_partition::data_dir::DataDir;
 use sq_protocol::ResponseError;
 use sq_protocol::batch::BatchBuilder;
 use sq_security::Principal;
 use sq_security::acl::ResourceType;
 use sq_sim::task::OnPanic;
 use sq_sim::{Fault, OpKind, PathPattern};
+use sq_storage::journal::unjournaled;
+use uuid::Uuid;
 
 use super::*;
+use crate::broker::BROKER_ID;
 use crate::topics::{GROUPS_KIND, TRANSACTIONS_KIND};
 use crate::wire_testing::Client;
 
@@ -36,10 +40,15 @@ impl Cluster {
     }
 
     async fn coordinated_with(settings: &'static str) -> Self {
-        let mut cluster = Self {
+        let cluster = Self {
             settings,
             ..Self::default()
         };
+        cluster.coordinate().await
+    }
+
+    async fn coordinate(self) -> Self {
+        let mut cluster = self;
         for id in 1..=3 {
             cluster.boot(&[id]).await;
         }
@@ -354,6 +363,48 @@ async fn only_the_connections_of_a_transaction_coordinator_close_when_it_moves()
     assert_eq!(producer.commit(&mut link, 1).await, 0);
     pass(2).await;
     assert!(!consumer.is_closed() && !link.is_closed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_is_forwarded_or_closed_until_the_upgrade_is_finalized() {
+    let disk = InMemoryFileSystem::with_clock(1, Arc::new(SystemClock));
+    let (fs, new) = (
+        unjournaled(Arc::new(disk.clone())),
+        (Uuid::max(), RELEASED_LEVEL),
+    );
+    drop(
+        DataDir::open_at(fs, DIR.as_ref(), BROKER_ID, new, 0)
+            .await
+            .unwrap(),
+    );
+    let cluster = Cluster {
+        settings: "transaction.log_partitions = 1",
+        disks: [(1, disk)].into(),
+        ..Cluster::default()
+    };
+    let cluster = cluster.coordinate().await;
+    for (from, to, is_finalized) in [(1, 2, false), (2, 3, true)] {
+        if is_finalized {
+            let finalize = AdminCommand::FinalizeUpgrade;
+            cluster.admin::<u32>(&finalize).await.unwrap();
+            pass(2).await;
+        }
+        let mut link = Client::connect(&cluster.brokers[&from], "test");
+        let mut shared = cluster.shared_client(from).await;
+        let mut producer = Producer::init(&mut link).await;
+        assert_eq!(producer.add_partition(&mut link).await, 0);
+        pass_ms(20).await;
+        for kind in [GROUPS_KIND, TRANSACTIONS_KIND] {
+            cluster.hand_over(Some(kind), to).await;
+        }
+        let code = if is_finalized { 0 } else { NOT_COORDINATOR };
+        assert_eq!(commit_code(&mut shared, 1).await, code);
+        assert_eq!(producer.commit(&mut shared, 1).await, code);
+        pass(2).await;
+        assert_eq!(link.is_closed(), is_finalized);
+        let client = &mut cluster.shared_client(to).await;
+        assert_eq!(producer.commit(client, 1).await, 0);
+    }
 }
 
 #[tokio::test(start_paused = true)]
