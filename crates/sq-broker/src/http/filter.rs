@@ -1,16 +1,48 @@
 //! What a key, value or header must contain.
 
 use bytes::Bytes;
+use memchr::memmem::Finder;
 use serde::{Deserialize, Serialize};
 use sq_schema::Integer;
 
 use super::decode::{Format, Outcome};
 use super::json_text::{PUNCTUATION, compact, escape, unescape};
 
+const MAX_PIECES: usize = 8;
+
 /// The bytes must contain one of these parts, unless there are none.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(transparent)]
-pub(super) struct Filter(pub(super) Vec<Vec<u8>>);
+#[serde(from = "Vec<Vec<u8>>", into = "Vec<Vec<u8>>")]
+pub(super) struct Filter(Vec<Part>);
+
+#[derive(Clone, Debug)]
+struct Part {
+    whole: Finder<'static>,
+    /// Some of the text between its punctuation, if it has any. JSON that lacks one cannot match with other white space either.
+    pieces: Option<Vec<Finder<'static>>>,
+}
+
+impl From<Vec<Vec<u8>>> for Filter {
+    fn from(parts: Vec<Vec<u8>>) -> Self {
+        let finder = |bytes: &[u8]| Finder::new(bytes).into_owned();
+        let is_punctuation = |byte: &u8| PUNCTUATION.contains(byte);
+        let part = |bytes: Vec<u8>| {
+            let pieces = bytes.split(is_punctuation).take(MAX_PIECES).map(finder);
+            Part {
+                whole: finder(&bytes),
+                pieces: bytes.iter().any(is_punctuation).then(|| pieces.collect()),
+            }
+        };
+        Self(parts.into_iter().map(part).collect())
+    }
+}
+
+impl From<Filter> for Vec<Vec<u8>> {
+    fn from(filter: Filter) -> Self {
+        let parts = filter.0.iter();
+        parts.map(|part| part.whole.needle().to_vec()).collect()
+    }
+}
 
 impl Filter {
     /// `0x…` may be text or hex, so it matches both.
@@ -19,7 +51,7 @@ impl Filter {
             .strip_prefix("0x")
             .and_then(|hex| hex::decode(hex).ok());
         let parts = hex.into_iter().chain([text.as_bytes().to_vec()]);
-        Self(parts.filter(|part| !part.is_empty()).collect())
+        Vec::from_iter(parts.filter(|part| !part.is_empty())).into()
     }
 
     /// For [`Self::is_in_json`]. The text may be the content of a string, or JSON that starts inside or outside of one.
@@ -34,7 +66,7 @@ impl Filter {
         parts.sort_unstable();
         parts.dedup();
         parts.retain(|part| !part.is_empty());
-        Self(parts)
+        parts.into()
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -42,21 +74,24 @@ impl Filter {
     }
 
     fn is_in(&self, bytes: &[u8]) -> bool {
-        let mut parts = self.0.iter();
-        parts.any(|part| memchr::memmem::find(bytes, part).is_some())
+        self.0.iter().any(|part| part.whole.find(bytes).is_some())
     }
 
     /// Whether JSON contains a part, whatever its escapes and the white space between its tokens.
     fn is_in_json(&self, json: &[u8]) -> bool {
         let json = unescape(json);
-        let spans_tokens = || self.0.iter().flatten().any(|b| PUNCTUATION.contains(b));
-        self.is_in(&json) || spans_tokens() && compact(&json, false).is_some_and(|c| self.is_in(&c))
+        let has_all = |pieces: &Vec<Finder<'_>>| pieces.iter().all(|p| p.find(&json).is_some());
+        let may_match = || self.0.iter().filter_map(|p| p.pieces.as_ref()).any(has_all);
+        self.is_in(&json) || may_match() && compact(&json, false).is_some_and(|c| self.is_in(&c))
     }
 
     /// `as_json` is the same text, from [`Self::for_json`].
     pub(super) fn matches(&self, as_json: &Self, bytes: Option<&[u8]>, format: Format) -> bool {
         // The bytes of an integer are no text: 55 is stored as the character 7.
-        let is_hex = self.0.iter().any(|part| part.starts_with(b"0x"));
+        let is_hex = self
+            .0
+            .iter()
+            .any(|part| part.whole.needle().starts_with(b"0x"));
         let is_integer = |size| format == Format::Integer && Integer::of_len(size).is_some();
         let bytes = bytes.filter(|bytes| is_hex || !is_integer(bytes.len()));
         self.is_empty() || bytes.is_some_and(|bytes| self.is_in(bytes) || as_json.is_in_json(bytes))
@@ -126,7 +161,21 @@ mod tests {
         }
     }
 
+    #[test]
+    fn brokers_exchange_a_filter_as_its_parts() {
+        let sent = serde_json::to_string(&Filter::new("0x2c")).unwrap();
+        assert_eq!(sent, "[[44],[48,120,50,99]]");
+        assert!(serde_json::from_str::<Filter>(&sent).unwrap().is_in(b"a,b"));
+    }
+
     proptest! {
+        #[test]
+        fn any_part_of_compact_json_is_found(json in r#"[12" ,:]{1,24}"#, start in 0..24usize, len in 1..24usize) {
+            let compacted = compact(json.as_bytes(), false).unwrap();
+            let part = compacted.iter().skip(start % compacted.len()).take(len).copied();
+            prop_assert!(Filter::from(vec![part.collect()]).is_in_json(json.as_bytes()));
+        }
+
         #[test]
         fn any_string_is_found_in_its_escaped_form(text in r#"[\\"/ ,:u0ü😀\n]{1,8}"#) {
             let units = text.encode_utf16().map(|unit| format!("\\u{unit:04x}"));

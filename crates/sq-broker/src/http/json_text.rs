@@ -51,7 +51,7 @@ fn escaped_character(text: &[u8]) -> Option<(char, usize)> {
 /// Removes the white space around punctuation. `None` if the text cannot be a part of JSON that starts
 /// inside a string, or outside of one, as `is_in_string` says.
 pub(super) fn compact(text: &[u8], mut is_in_string: bool) -> Option<Vec<u8>> {
-    let (mut out, mut bytes) = (Vec::new(), text.iter().copied());
+    let (mut out, mut bytes) = (Vec::with_capacity(text.len()), text.iter().copied());
     while let Some(byte) = bytes.next() {
         if byte == b'"' {
             is_in_string = !is_in_string;

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Times `sq produce` and `sq consume` beside kcat, and the admin commands on many partitions or topics.
+"""Times `sq produce` and `sq consume` beside kcat, the admin commands on many partitions or topics, and the console's search.
 
 It needs a release build and an idle machine.
 """
@@ -12,8 +12,11 @@ import tempfile
 import time
 from contextlib import closing
 from pathlib import Path
+from urllib.parse import urlencode
 
+from suite.checks import expect
 from suite.cluster import Cluster
+from suite.schema_registry import MockRegistry
 
 FIELDS = {"id": "long", "customer": "string", "city": "string", "amount": "double", "note": "string"}
 AVRO = {"type": "record", "name": "Order", "fields": [{"name": name, "type": kind} for name, kind in FIELDS.items()]}
@@ -126,21 +129,60 @@ def time_topics(cluster: Cluster, options: argparse.Namespace) -> None:
         print(f"{elapsed:6.2f} s  sq {command}", flush=True)
 
 
+def search(cluster: Cluster, topic: str, text: str) -> int:
+    """Follows the pages to the end, as the console does. Returns the records that were searched."""
+    ranges, searched = "", 0
+    while True:
+        page = json.loads(cluster.get(1, "/api/search?" + urlencode({"name": topic, "value": text, "ranges": ranges})))
+        progress = page["partitions"]["0"]
+        expect(progress["error"] or progress["decode_error"], None, "the search's error")
+        searched += progress["counts"]["searched"]
+        if (rest := progress["rest"])["start"] == rest["end"]:
+            return searched
+        ranges = f"0:{rest['start']}:{rest['end']}"
+
+
+def time_searches(cluster: Cluster, options: argparse.Namespace) -> None:
+    lines, registry = cluster.directory / "lines", options.registry
+    lines.write_text("".join(f"{order(n)}\n" for n in range(options.lines)))
+    print("Median seconds to search for a word, and for a field with its value")
+    for extension, kind in {"": "", "avsc": "AVRO", "proto": "PROTOBUF", "json": "JSON"}.items():
+        topic, flags = kind.lower() or "plain", ["-b", cluster.bootstrap]
+        if kind:
+            registry.register(f"{topic}-value", SCHEMAS[extension], kind)
+            flags += [f"--schema-registry={registry.url}", "--encode"]
+        cluster.run("topic", "create", topic, "--partitions=1")
+        seconds(cluster.sq, "produce", topic, *flags, lines=lines)
+        medians = []
+        for text in ("nowhere", '"city": "nowhere"'):
+            times = []
+            for _ in range(options.rounds):
+                began = time.monotonic()
+                expect(search(cluster, topic, text), options.lines, "the records searched")
+                times.append(time.monotonic() - began)
+            medians.append(statistics.median(times))
+        print(f"{topic:24}", *(f"{median:6.2f}" for median in medians), flush=True)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    jobs = {"records": time_records, "partitions": time_partitions, "topics": time_topics}
+    jobs = {"records": time_records, "partitions": time_partitions, "topics": time_topics, "searches": time_searches}
     parser.add_argument("job", choices=jobs)
     parser.add_argument("--sq", type=Path, required=True, help="binary under test")
     parser.add_argument("--brokers", type=int, default=1)
     parser.add_argument("--partitions", type=int, help="default: 1 for records, and 10,000 for partitions")
     parser.add_argument("--topics", type=int, default=2_000)
-    parser.add_argument("--lines", type=int, default=500_000, help="of records")
-    parser.add_argument("--rounds", type=int, default=5, help="of records")
+    parser.add_argument("--lines", type=int, default=500_000, help="of records and searches")
+    parser.add_argument("--rounds", type=int, default=5, help="of records and searches")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as name:
+    with tempfile.TemporaryDirectory() as name, MockRegistry() as options.registry:
         (bucket := Path(name, "bucket")).mkdir()
-        config = f'remote.url = "file://{bucket}"' if options.job == "partitions" else ""
-        with closing(Cluster(options.sq, Path(name), config, standalone=options.brokers == 1)) as cluster:
+        config = {
+            "partitions": f'remote.url = "file://{bucket}"',
+            "searches": f'schema_registry.url = "{options.registry.url}"',
+        }.get(options.job, "")
+        flags = ("--http", "127.0.0.1:0") if options.job == "searches" else ()
+        with closing(Cluster(options.sq, Path(name), config, standalone=options.brokers == 1, flags=flags)) as cluster:
             cluster.form(options.brokers)
             jobs[options.job](cluster, options)
 

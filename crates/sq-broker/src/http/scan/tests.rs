@@ -125,7 +125,7 @@ fn a_search_stops_at_its_budget_and_continues() {
         let broker = broker(&batches).await;
         for is_backward in [false, true] {
             let search = Search {
-                key: Filter(vec![b"7>".into(), b"<40".into()]),
+                key: Filter::from(vec![b"7>".into(), b"<40".into()]),
                 ..search(&Bounds::Offsets(0..u64::MAX), is_backward)
             };
             let expected = vec![7, 17, 27, 37, 40, 47, 57];

@@ -151,8 +151,11 @@ class Cluster:
         return matches()[0]
 
     def metrics(self, broker: int, headers: dict[str, str] | None = None) -> str:
+        return self.get(broker, "/metrics", headers)
+
+    def get(self, broker: int, path: str, headers: dict[str, str] | None = None) -> str:
         """Needs an HTTP port."""
-        request = Request(self.wait_output(broker, r"(?m)^console .*?(http\S+)\n") + "/metrics", headers=headers or {})
+        request = Request(self.wait_output(broker, r"(?m)^console .*?(http\S+)\n") + path, headers=headers or {})
         with build_opener(ProxyHandler({})).open(request, timeout=TIMEOUT) as response:
             return response.read().decode()
 
