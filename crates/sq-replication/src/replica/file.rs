@@ -79,7 +79,7 @@ struct Writer {
     state: WriterState,
     /// The records that this process has confirmed from the staging log.
     staged_records: u64,
-    /// Calls of `mark_if_idle` since the last append, until nothing is left for it to write.
+    /// Calls of `mark_if_idle` since the last append, until one has written the marker.
     idle_checks: Option<u8>,
     /// Set while its cached entries cannot be written.
     rewrites: Option<Box<Rewrites>>,
@@ -399,7 +399,7 @@ impl Replica {
     }
 
     /// Writes a sync marker once appends have paused, so that later damage to the last entry is
-    /// not mistaken for a torn write. The recovery point of a burst follows when it is due.
+    /// not mistaken for a torn write.
     pub(super) async fn mark_if_idle(&self, disk: &Disk) -> Result<(), ReplicaError> {
         let Ok(mut writer) = self.writer.try_lock() else {
             return Ok(());
@@ -425,24 +425,31 @@ impl Replica {
                 return Ok(());
             }
         }
-        let Writer {
-            wal,
-            state,
-            idle_checks,
+        writer.idle_checks = None;
+        disk.work.appended.lock().remove(&self.key);
+        if let Writer {
+            wal: Some(wal),
+            state: WriterState::Open,
             ..
-        } = &mut *writer;
-        let mut open = wal.as_mut().filter(|_| *state == WriterState::Open);
-        let next_point = open.as_mut().and_then(|wal| wal.reach_idle_point());
-        *idle_checks = next_point.map(|_| 0);
-        if next_point.is_none() {
-            disk.work.appended.lock().remove(&self.key);
-        }
-        if let Some(wal) = open {
+        } = &mut *writer
+        {
             let turn = disk.turns.begin(&self.turn);
             wal.mark().await?;
             disk.turns.complete(turn);
+            disk.work.resting.lock().insert(self.key);
         }
         Ok(())
+    }
+
+    /// Queues the recovery point of a burst of appends, once that is due. Returns whether to call again.
+    pub(super) fn reach_idle_point(&self) -> bool {
+        let Ok(mut writer) = self.writer.try_lock() else {
+            return true;
+        };
+        // After an append, a bypass may have the log.
+        let is_resting = writer.state == WriterState::Open && writer.idle_checks.is_none();
+        let wal = writer.wal.as_mut().filter(|_| is_resting);
+        wal.is_some_and(|wal| wal.reach_idle_point().is_some())
     }
 
     /// Whether it counts as no copy. That includes the time in which it has entries only in memory.

@@ -163,7 +163,7 @@ impl Store {
         self.disk.list(&dir).await
     }
 
-    /// Writes a sync marker to each replica whose appends have paused. Call it once a second.
+    /// Writes a sync marker to each replica whose appends have paused, and later its recovery point. Call it once a second.
     pub(crate) async fn mark_idle(&self) -> Result<(), ReplicaError> {
         let (appended, mut outcome) = (self.work().appended.lock().clone(), Ok(()));
         let mark = |key| async move {
@@ -178,6 +178,9 @@ impl Store {
         while let Some(marked) = marks.next().await {
             outcome = outcome.and(marked);
         }
+        let mut resting = std::mem::take(&mut *self.work().resting.lock());
+        resting.retain(|key| self.get(*key).is_some_and(|r| r.reach_idle_point()));
+        self.work().resting.lock().append(&mut resting);
         outcome
     }
 

@@ -50,6 +50,8 @@ pub(crate) struct Work {
     pub(crate) deletion: Due,
     /// The replicas that may need a sync marker after their last append.
     pub(super) appended: Mutex<BTreeSet<SegmentKey>>,
+    /// Those that have it, and may still be due a recovery point.
+    pub(super) resting: Mutex<BTreeSet<SegmentKey>>,
     /// The new replicas, which the metadata may already have sealed or dropped.
     pub(super) created: Mutex<Vec<SegmentKey>>,
     /// The repairs that are not due because they wait for room.

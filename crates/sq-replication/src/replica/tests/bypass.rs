@@ -165,7 +165,7 @@ async fn a_replica_that_rests_after_a_burst_gets_a_recovery_point() {
             }
             let mut trace = fs.take_trace().into_iter();
             let is_written = trace.any(|op| op.path.to_string_lossy().contains(".point"));
-            let is_done = broker.store.work().appended.lock().is_empty();
+            let is_done = broker.store.work().resting.lock().is_empty();
             assert_eq!((is_written, is_done), (has_point, has_point));
         }
     }
