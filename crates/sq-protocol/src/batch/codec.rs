@@ -54,6 +54,8 @@ const ZSTD_WINDOW_LOG: (u32, u32) = (23, 27);
 const ZSTD_POOLED_BYTES: usize = 3 << 20;
 
 static ZSTD_CONTEXTS: Mutex<Vec<DCtx<'static>>> = Mutex::new(Vec::new());
+/// At the default level, each has at most 1.3 MiB.
+static ZSTD_COMPRESSORS: Mutex<Vec<zstd::bulk::Compressor<'static>>> = Mutex::new(Vec::new());
 
 /// Uncompressed bytes per Snappy block, as in the Java library.
 const SNAPPY_BLOCK_BYTES: usize = 32 << 10;
@@ -185,7 +187,16 @@ impl Compression {
                 encoder.write_all(&plain)?;
                 encoder.finish()?
             }
-            Self::Zstd => zstd::bulk::compress(&plain, zstd::DEFAULT_COMPRESSION_LEVEL)?,
+            Self::Zstd => {
+                let pooled = ZSTD_COMPRESSORS.lock().pop();
+                let mut compressor = pooled.unwrap_or_default();
+                let compressed = compressor.compress(&plain)?;
+                let mut pool = ZSTD_COMPRESSORS.lock();
+                if pool.len() < super::decoding::MAX_JOBS {
+                    pool.push(compressor);
+                }
+                compressed
+            }
         }))
     }
 }
