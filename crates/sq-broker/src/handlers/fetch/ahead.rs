@@ -1,14 +1,17 @@
-//! Read-ahead for consumers that are catching up.
-//!
-//! When one partition fills a response, the next batches are read while it is sent and the client processes it.
+//! Reads that start before a pass needs them, and keep their batches for it.
 
+use std::pin::pin;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::future::maybe_done;
 use parking_lot::Mutex;
 use sq_partition::PartitionReader;
+use sq_sim::task;
 use sq_util::budget::Budget;
 use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
 
 use super::background::{BackgroundReads, Ready, size_bytes, top_up};
 use super::rack::Redirects;
@@ -22,14 +25,27 @@ use crate::wakeups::SharedTimer;
 /// How long the batches are kept for the next fetch.
 const HOLD_TIME: Duration = Duration::from_secs(1);
 
-/// Smaller responses do not trigger a read-ahead.
-const MIN_BYTES: usize = 128 << 10;
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// A small read, which starts at once.
+    ThisPass,
+    /// These take turns. Several large reads at once would make a fast disk pass for a slow one.
+    NextFetch,
+}
+
+/// What a connection's reads for its next fetch share.
+#[derive(Debug, Default)]
+struct Turns {
+    turn: tokio::sync::Mutex<()>,
+    used: AtomicUsize,
+}
 
 /// A connection's read-ahead, its reads from other brokers, its fetch session, its redirects and its positions.
 #[derive(Debug, Default)]
 pub(crate) struct ReadAhead {
     /// At most one for each partition.
     planned: Mutex<Vec<Planned>>,
+    turns: Arc<Turns>,
     /// For the wait of a long poll.
     pub(super) timer: SharedTimer,
     pub(super) background: BackgroundReads,
@@ -44,13 +60,14 @@ pub(crate) struct ReadAhead {
 struct Planned {
     place: ReadPosition,
     /// Requests the result.
-    call: oneshot::Sender<oneshot::Sender<Ready>>,
+    call: oneshot::Sender<()>,
+    task: JoinHandle<Option<Ready>>,
 }
 
 impl ReadAhead {
-    /// Whether a fetch that filled `bytes` of its `room` is likely to be followed by another at once.
-    pub(super) fn is_worth_it(bytes: usize, room: usize) -> bool {
-        bytes >= MIN_BYTES && bytes >= room / 2
+    /// How many reads for a next fetch have been used since the last call.
+    pub(super) fn take_used(&self) -> usize {
+        self.turns.used.swap(0, Relaxed)
     }
 
     /// Starts a read. Skipped if memory is short, or the partition has one.
@@ -60,6 +77,7 @@ impl ReadAhead {
         place: ReadPosition,
         reader: PartitionReader,
         memory: &Budget,
+        purpose: Purpose,
     ) {
         let mut planned = self.planned.lock();
         if memory.is_wanted() || planned.iter().any(|p| p.place.is_same_partition(&place)) {
@@ -69,53 +87,56 @@ impl ReadAhead {
             return;
         };
         let (call, called) = oneshot::channel();
-        planned.push(Planned { place, call });
         let (reads, clock) = (Arc::clone(&broker.large_reads), Arc::clone(&broker.clock));
         let memory = memory.clone();
-        sq_sim::task::spawn(async move {
+        let turns = (purpose == Purpose::NextFetch).then(|| Arc::clone(&self.turns));
+        // Not in the rounds, where it would wait while the response is copied into the socket.
+        let task = task::spawn(async move {
+            let (mut called, mut turn) = (pin!(maybe_done(called)), None);
+            if let Some(turns) = &turns {
+                // A fetch must not wait for the slow read of another partition.
+                tokio::select! {
+                    biased;
+                    () = &mut called => {}
+                    taken = turns.turn.lock() => turn = Some(taken),
+                }
+            }
+            // An error means that the connection closed or moved to another position.
+            if let Some(Err(_)) = called.as_mut().output_mut() {
+                return None;
+            }
             let end = reader.high_watermark();
             // A fetch that meets the error itself reports it.
-            let Ok(batches) = place.read(&reader, &reads).await else {
-                return;
-            };
+            let batches = place.read(&reader, &reads).await.ok()?;
+            drop(turn);
             // The first batch may exceed the room.
-            if !top_up(&mut held, size_bytes(&batches), &memory) {
-                return;
+            top_up(&mut held, size_bytes(&batches), &memory).then_some(())?;
+            task::timeout(&*clock, HOLD_TIME, called.as_mut()).await?;
+            called.take_output()?.ok()?;
+            if let Some(turns) = turns {
+                turns.used.fetch_add(1, Relaxed);
             }
+            // If the read reached the end and the log has grown since, a fresh read returns more.
             let next = batches.last().map_or(end, |batch| batch.end_offset);
-            let called = async {
-                // An error means that the connection closed or moved to another position.
-                let Ok(answer) = called.await else {
-                    return;
-                };
-                // If the read reached the end and the log has grown since, a fresh read returns more.
-                if next < end || next == reader.high_watermark() {
-                    let _ = answer.send((batches, held));
-                } else {
-                    // Release the memory before the fetch tries to reserve its own.
-                    drop((batches, held));
-                }
-            };
-            tokio::select! {
-                biased;
-                () = called => {}
-                () = clock.sleep(HOLD_TIME) => {}
-            }
+            (next < end || next == reader.high_watermark()).then_some((batches, held))
         });
+        planned.push(Planned { place, call, task });
     }
 
     /// Takes the batches read ahead at `place`, if any.
     pub(super) async fn take(&self, place: ReadPosition) -> Option<Ready> {
-        self.claim(place)?.await.ok()
+        self.claim(place)?.await
     }
 
     /// Asks for the batches read ahead at `place`, if any. The read may still fail.
-    pub(super) fn claim(&self, place: ReadPosition) -> Option<oneshot::Receiver<Ready>> {
+    pub(super) fn claim(
+        &self,
+        place: ReadPosition,
+    ) -> Option<impl Future<Output = Option<Ready>> + use<>> {
         let mut planned = self.planned.lock();
-        let call = planned.extract_if(.., |p| p.place == place).next()?.call;
-        let (answer, answered) = oneshot::channel();
-        call.send(answer).ok()?;
-        Some(answered)
+        let Planned { call, task, .. } = planned.extract_if(.., |p| p.place == place).next()?;
+        call.send(()).ok()?;
+        Some(async { task.await.ok()? })
     }
 
     /// Discards the reads whose positions are not `wanted`.

@@ -49,6 +49,15 @@ fn batch_of(partition: i32) -> Bytes {
 
 impl Consumer {
     async fn new() -> Self {
+        let consumer = Self::of_empty_topic().await;
+        for partition in 0..PARTITIONS - 1 {
+            consumer.append(partition, batch_of(partition)).await;
+        }
+        consumer.delay_reads(LATENCY);
+        consumer
+    }
+
+    async fn of_empty_topic() -> Self {
         let clock = VirtualClock::new();
         let fs = InMemoryFileSystem::with_clock(1, Arc::new(clock.clone()));
         fs.create_dir_all(DIR.as_ref()).await.unwrap();
@@ -67,24 +76,23 @@ impl Consumer {
             cursor: Arc::default(),
             ahead: Arc::default(),
         };
-        let consumer = Self {
+        Self {
             broker,
             clock,
             fs,
             caller,
             _hurry: hurry,
-        };
-        for partition in 0..PARTITIONS - 1 {
-            consumer.append(partition).await;
         }
-        let delay = Fault::new(Effect::Delay(LATENCY..=LATENCY));
-        consumer.fs.inject(delay.on(&[OpKind::ReadAt]).always());
-        consumer
     }
 
-    async fn append(&self, index: i32) {
+    fn delay_reads(&self, latency: Duration) {
+        let delay = Fault::new(Effect::Delay(latency..=latency));
+        self.fs.inject(delay.on(&[OpKind::ReadAt]).always());
+    }
+
+    async fn append(&self, index: i32, batch: Bytes) {
         let topic = Arc::clone(self.broker.topics.current().by_name("t").unwrap());
-        let appended = topic.partition(index).unwrap().append(batch_of(index));
+        let appended = topic.partition(index).unwrap().append(batch);
         in_time(&self.clock, appended).await.unwrap();
     }
 
@@ -136,11 +144,69 @@ fn a_full_response_reads_no_further_backlog() {
         let first = consumer.fetch(5_900).await;
         assert_eq!((first.partitions, first.reads), (vec![0, 1, 2, 3, 4], 6));
         // A partition without a backlog still gets what is left.
-        consumer.append(19).await;
+        consumer.append(19, batch_of(19)).await;
         let second = consumer.fetch(5_900).await;
         assert_eq!(
             (second.partitions, second.reads),
             (vec![5, 6, 7, 8, 9, 19], 7)
         );
+    });
+}
+
+/// A consumer catches up on six partitions, one batch of each at a time, and works for `pause` after each response.
+/// Returns the reads that each fetch made itself, and those during the pause.
+async fn catch_up(fitting: i32, pause: Duration) -> Vec<(usize, usize)> {
+    const BYTES: i32 = 150_000;
+    let (consumer, mut offsets) = (Consumer::of_empty_topic().await, [0; 6]);
+    let Consumer {
+        broker, clock, fs, ..
+    } = &consumer;
+    let batch = |partition: i32, offset: i64| {
+        let extra = usize::try_from(i64::from(partition) * 10 + offset).unwrap();
+        batch(None, 1, 140_000 + extra)
+    };
+    for (partition, offset) in (0..6).flat_map(|p| (0..7).map(move |offset| (p, offset))) {
+        consumer.append(partition, batch(partition, offset)).await;
+    }
+    // A read also looks at the header that follows.
+    let reads = || {
+        let trace = fs.take_trace().into_iter();
+        (trace.filter(|op| op.kind == OpKind::ReadAt && op.len > 100_000)).count()
+    };
+    let (mut counts, _) = (Vec::new(), reads());
+    for _ in 0..5 {
+        let request = fetch("t", (0..).zip(offsets), BYTES, Isolation::ReadUncommitted);
+        let request = (12, request.with_max_bytes(fitting * BYTES));
+        let client = (&consumer.caller, Client::default());
+        let (response, _) =
+            Box::pin(handle(broker, client, request, MemoryPermit::nothing())).await;
+        for (partition, offset) in response.topics[0].partitions.iter().zip(&mut offsets) {
+            if !partition.records.is_empty() {
+                let expected = batch(partition.partition_index, *offset);
+                assert_eq!(partition.records.concat().len(), expected.len());
+                *offset += 1;
+            }
+        }
+        let own = reads();
+        pass(clock, pause).await;
+        counts.push((own, reads()));
+    }
+    assert_eq!(offsets.iter().sum::<i64>(), 5 * i64::from(fitting));
+    pass(clock, Duration::from_secs(2)).await;
+    assert_eq!(broker.fetch_memory.used_bytes(), 0);
+    counts
+}
+
+#[test]
+fn the_next_fetch_is_read_ahead_as_far_as_its_consumer_keeps_up() {
+    let _direct = testing::without_forced_journal();
+    block_on(async {
+        let (quick, slow) = (Duration::from_millis(100), Duration::from_secs(2));
+        let growing = [(6, 1), (5, 2), (4, 4), (2, 6), (0, 6)];
+        assert_eq!(catch_up(6, quick).await, growing);
+        // The partitions that did not fit come first. Each fetch reads one batch that shows it to be full.
+        let rotating = [(5, 1), (4, 2), (3, 4), (1, 4), (1, 4)];
+        assert_eq!(catch_up(4, quick).await, rotating);
+        assert_eq!(catch_up(6, slow).await, [(6, 1); 5]);
     });
 }

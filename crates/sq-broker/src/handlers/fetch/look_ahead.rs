@@ -6,7 +6,7 @@
 use std::future::poll_fn;
 use std::pin::Pin;
 
-use super::ahead::ReadAhead;
+use super::ahead::{Purpose, ReadAhead};
 use super::read::Pass;
 use super::request::FetchTarget;
 use crate::broker::Broker;
@@ -104,6 +104,6 @@ fn start_if_small(
         && !reader.is_remote(offset)
         && let Some(place) = wanted.place(offset, room)
     {
-        ahead.plan(broker, place, reader, &pass.budget);
+        ahead.plan(broker, place, reader, &pass.budget, Purpose::ThisPass);
     }
 }

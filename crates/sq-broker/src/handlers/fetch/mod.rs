@@ -9,6 +9,7 @@ mod background;
 #[cfg(test)]
 mod cold_tests;
 mod look_ahead;
+mod next_reads;
 mod offsets_view;
 mod partitions;
 mod rack;

@@ -16,6 +16,7 @@ use sq_util::budget::{Budget, MemoryPermit};
 use super::ahead::ReadAhead;
 use super::background::{Finished, Ready, State, size_bytes, top_up};
 use super::look_ahead::LookAhead;
+use super::next_reads::NextReads;
 use super::rack::Redirect;
 use super::records::Records;
 use super::request::{Fetch, FetchTarget, ReadPosition};
@@ -131,8 +132,7 @@ pub(super) struct Pass {
     /// The memory that the batches take.
     pub(super) memory: MemoryPermit,
     pub(super) budget: Budget,
-    /// What to read ahead. A connection does so for one partition.
-    next_read: Option<(ReadPosition, PartitionReader)>,
+    next_reads: NextReads,
 }
 
 impl Pass {
@@ -161,7 +161,7 @@ impl Pass {
             max_bytes: fetch.max_bytes.min(fair_share(&fetch.budget)),
             budget: fetch.budget.clone(),
             memory: MemoryPermit::nothing(),
-            next_read: None,
+            next_reads: NextReads::default(),
         };
         let remote_bytes = pass.remote_bytes(broker);
         ahead.background.retain_for(fetch, remote_bytes);
@@ -189,9 +189,8 @@ impl Pass {
             };
             pass.outcomes.push((wanted.slot, outcome));
         }
-        if let Some((place, reader)) = pass.next_read.take() {
-            ahead.forget_unless(|_| false);
-            ahead.plan(broker, place, reader, &pass.budget);
+        if pass.max_bytes == fetch.max_bytes {
+            std::mem::take(&mut pass.next_reads).start(broker, ahead, &pass);
         }
         pass
     }
@@ -267,14 +266,8 @@ impl Pass {
         } else {
             reader.high_watermark()
         };
-        if next < readable_end
-            && self.max_bytes == fetch.max_bytes
-            && ReadAhead::is_worth_it(bytes, place.room)
-            // The bucket has a read-ahead of its own, which a discarded read would mislead.
-            && next >= reader.local_start_offset()
-        {
-            place.offset = next;
-            self.next_read = Some((place, reader));
+        if next < readable_end && NextReads::is_filled(bytes, place.room) {
+            self.next_reads.add_filled(wanted, next, &reader);
         }
         let records = wanted.for_client(&batches);
         // The read may include records appended after `end` was sampled.
@@ -311,6 +304,7 @@ impl Pass {
                 let left = self.max_bytes.saturating_sub(self.bytes);
                 self.is_full |= left < wanted.asked.max_bytes.min(self.bytes);
                 self.had_no_room(wanted, at);
+                self.next_reads.add_left_out(wanted, place.offset, reader);
             }
             Found::Later => {
                 self.is_reading = true;
@@ -567,6 +561,7 @@ mod tests {
     use sq_protocol::batch::BatchHeader;
     use sq_sim::{Clock, InMemoryFileSystem, OpKind, VirtualClock};
 
+    use super::super::ahead::Purpose;
     use super::super::partitions::Partitions;
     use super::super::request::Request;
     use super::*;
@@ -658,7 +653,7 @@ mod tests {
             let (ahead, memory) = (ReadAhead::default(), &broker.fetch_memory);
             let plan = || {
                 let reader = topic.partition(0).unwrap().try_readable().unwrap();
-                ahead.plan(&broker, place, reader, memory);
+                ahead.plan(&broker, place, reader, memory, Purpose::NextFetch);
             };
             fs.take_trace();
             plan();

@@ -68,7 +68,7 @@ impl Pass {
         let limiter = Arc::clone(&broker.large_reads);
         let mut read = Box::pin(async move {
             if let Some(planned) = planned
-                && let Ok(ready) = planned.await
+                && let Some(ready) = planned.await
             {
                 return Ok(ready);
             }
