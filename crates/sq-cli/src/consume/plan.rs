@@ -93,7 +93,8 @@ impl<'a> Planner<'_, 'a> {
         Ok(all)
     }
 
-    /// The offsets of a partition to print. It is readable up to `end`. The last two are `--from` and `--until`, if they count from there.
+    /// The offsets of a partition to print. It is readable up to `end`.
+    /// The counted offsets apply to a `--from` or an `--until` that counts back from there.
     fn range(
         &mut self,
         partition @ (topic, index): Partition<'a>,

@@ -102,7 +102,8 @@ struct Timer {
 }
 
 impl Timer {
-    /// Writes a sync marker after a period without appends, and later the recovery point of a burst. Polls, so that appends reset no timer.
+    /// Writes a sync marker after a period without appends, and later the recovery point of a burst.
+    /// Polls, so that appends reset no timer.
     async fn mark_when_idle(self, mut seen: u64) -> Option<()> {
         let open = loop {
             self.clock.sleep(self.period).await;
@@ -162,7 +163,7 @@ impl Timer {
     }
 }
 
-/// Returns when to call it again.
+/// Has the recovery point of an idle log written, if it is due. Returns when to call again.
 fn reach_idle_point(head: &mut Option<PartitionHead>, appender: &mut Appender) -> Option<Duration> {
     let writer = head.as_mut()?.writer_mut();
     let pause = writer.reach_idle_point();
