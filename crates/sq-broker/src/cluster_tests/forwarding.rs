@@ -358,11 +358,32 @@ async fn only_the_connections_of_a_transaction_coordinator_close_when_it_moves()
     let closed = [&mut consumer, &mut link, &mut shared].map(Client::is_closed);
     assert_eq!(closed, [false, true, false]);
     cluster.hand_over(Some(GROUPS_KIND), 2).await;
-    let mut link = connect();
     assert_eq!(commit_code(&mut consumer, 2).await, 0);
-    assert_eq!(producer.commit(&mut link, 1).await, 0);
+    pass(3).await;
+    let mut late = connect();
+    assert_eq!(producer.commit(&mut late, 1).await, 0);
     pass(2).await;
-    assert!(!consumer.is_closed() && !link.is_closed());
+    assert!(!consumer.is_closed() && !late.is_closed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_producer_adds_no_partition_while_it_switches_and_is_sent_on_again_if_it_stays() {
+    let cluster = Cluster::coordinated_by_one().await;
+    let mut shared = cluster.shared_client(1).await;
+    let mut producer = Producer::init(&mut shared).await;
+    cluster.hand_over(Some(TRANSACTIONS_KIND), 2).await;
+    let mut link = Client::connect(&cluster.brokers[&1], "test");
+    let mut shared = cluster.shared_client(1).await;
+    pass_ms(400).await;
+    assert_eq!(producer.add_partition(&mut link).await, 0);
+    pass_ms(100).await;
+    let again = ResponseError::ConcurrentTransactions.code();
+    assert_eq!(producer.add_partition(&mut link).await, again);
+    assert_eq!(producer.add_partition(&mut shared).await, 0);
+    assert_eq!(producer.commit(&mut link, 1).await, 0);
+    assert!(!link.is_closed());
+    pass_ms(150).await;
+    assert!(link.is_closed() && !shared.is_closed());
 }
 
 #[tokio::test(start_paused = true)]

@@ -45,8 +45,13 @@ impl Forwarding {
 
     /// Notes that a client has yet to find its new coordinator `at` that time.
     pub(crate) fn expect_client(&self, at: Instant) {
+        self.stay_until(at + LOOKUP_DELAY);
+    }
+
+    /// Keeps a stopping broker from exiting before `time`.
+    pub(crate) fn stay_until(&self, time: Instant) {
         let mut until = self.expected_until.lock();
-        *until = Some(at + LOOKUP_DELAY).max(*until);
+        *until = Some(time).max(*until);
     }
 
     /// Until when such clients may still come here.

@@ -710,10 +710,11 @@ impl Connection {
             metrics: broker.metrics.clone(),
             share_sessions: Arc::clone(&self.share_sessions),
         };
-        match verdict {
-            Verdict::Allow => {}
-            Verdict::Filter(filter) => responder.filter = Some(filter),
-            Verdict::Deny(body) => {
+        let deferral = self.link.lock().observe(broker, &request);
+        match (verdict, deferral) {
+            (Verdict::Allow, None) => {}
+            (Verdict::Filter(filter), None) => responder.filter = Some(filter),
+            (Verdict::Deny(body), _) | (_, Some(body)) => {
                 return Ok((
                     PendingResponse::new(responder, Started::Ready(body), None, &*broker.clock)?,
                     None,
@@ -732,7 +733,6 @@ impl Connection {
         if let Some(cause) = Cause::of_request(&broker.topics, head.version, &request) {
             self.report_old_client(client_id.as_bytes(), head, cause);
         }
-        self.link.lock().observe(broker, &request);
         let continues_commits = self.commits.observe(&request, &*broker.clock);
         let context = RequestContext {
             continues_commits,

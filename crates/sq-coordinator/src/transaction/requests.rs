@@ -209,11 +209,11 @@ impl Transactions {
             !matches!(phase, Phase::Empty | Phase::Ongoing)
         };
         if is_retry {
-            return match phase {
-                _ if phase.is_commit() != request.is_commit => Err(InvalidTxnState.into()),
-                _ if phase.is_preparing() => Err(ConcurrentTransactions.into()),
-                _ => Ok(record.producer),
-            };
+            // Like the first answer, this one does not wait for the markers.
+            let is_same = phase.is_commit() == request.is_commit;
+            return is_same
+                .then_some(record.producer)
+                .ok_or(InvalidTxnState.into());
         }
         record.check_producer(request.producer)?;
         if phase.is_preparing() {

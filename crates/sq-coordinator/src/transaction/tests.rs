@@ -166,10 +166,7 @@ fn a_repeated_decision_succeeds_after_a_failover_and_the_opposite_fails() {
         let next = f.end(producer, is_commit, version).unwrap();
         assert_eq!(next.epoch(), i16::from(version) - 1);
         f.reload(false);
-        assert_eq!(
-            f.end(producer, is_commit, version),
-            Err(ConcurrentTransactions)
-        );
+        assert_eq!(f.end(producer, is_commit, version), Ok(next));
         assert_eq!(f.verify(next, 0, true), Err(ConcurrentTransactions));
         assert_eq!(f.end(producer, !is_commit, version), Err(InvalidTxnState));
         assert_eq!(f.complete(), (next, is_commit));

@@ -111,7 +111,7 @@ async fn add(
 }
 
 /// A response with the error code that `code` gives for each partition.
-pub(super) fn partitions_response(
+pub(crate) fn partitions_response(
     topics: &[AddPartitionsToTxnTopic],
     code: impl Fn(&str, i32) -> i16,
 ) -> AddPartitionsToTxnResponse {
