@@ -1,5 +1,6 @@
 //! Recovery points bound the recovery scan; missing, stale or damaged ones lose no data.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::pin::pin;
@@ -109,33 +110,47 @@ fn a_recovery_point_verifies_large_frames_without_loading_them() {
     });
 }
 
+/// Appends 30 records of `kib`, one every `seconds`. Returns the number before the last recovery point, and the time until an idle log's next.
+async fn last_point_by_age(seed: u64, seconds: u64, kib: usize) -> (Option<u64>, Option<Duration>) {
+    let mut machine = Machine::new(seed).with_segment_bytes(1 << 30);
+    machine.config.max_frame_bytes = 1 << 20;
+    let (mut log, mut oracle) = (machine.open().await, Oracle::default());
+    for n in 0..30 {
+        oracle
+            .append_at(&mut log, vec![7; kib << 10], n)
+            .await
+            .unwrap();
+        machine.clock.advance(Duration::from_secs(seconds));
+    }
+    let idle_wait = (seconds == 0).then(|| log.reach_idle_point()).flatten();
+    drop(log);
+    machine.fs.process_crash();
+    let log = machine.open().await;
+    oracle.verify(&log.reader()).await;
+    let point = resumed(log.recovery_report()).map(|point| point.offset);
+    (point, idle_wait)
+}
+
 #[test]
 fn a_slow_log_gets_a_recovery_point_for_each_minute_and_mebibyte() {
     block_on(async {
-        // The seconds and KiB of each of 30 appends, and the records before the last point.
-        for (seconds, kib, expected) in [
-            (0, 256, None),
-            (4, 256, Some(16)),
-            (100, 256, Some(28)),
-            (100, 16, None),
-        ] {
-            let mut machine = Machine::new(1).with_segment_bytes(1 << 30);
-            machine.config.max_frame_bytes = 1 << 20;
-            let (mut log, mut oracle) = (machine.open().await, Oracle::default());
-            for n in 0..30 {
-                oracle
-                    .append_at(&mut log, vec![7; kib << 10], n)
-                    .await
-                    .unwrap();
-                machine.clock.advance(Duration::from_secs(seconds));
-            }
-            drop(log);
-            machine.fs.process_crash();
-            let log = machine.open().await;
-            let point = resumed(log.recovery_report()).map(|point| point.offset);
-            assert_eq!(point, expected, "{seconds} s, {kib} KiB");
-            oracle.verify(&log.reader()).await;
+        let point = async |seconds, kib| last_point_by_age(1, seconds, kib).await.0;
+        assert_eq!((point(0, 256).await, point(100, 16).await), (None, None));
+        assert!(matches!(point(4, 256).await, Some(16..=23)));
+        assert!(matches!(point(100, 256).await, Some(26..=29)));
+    });
+}
+
+#[test]
+fn logs_with_equal_load_write_their_recovery_points_at_different_times() {
+    block_on(async {
+        let (mut points, mut idle_waits) = (BTreeSet::new(), BTreeSet::new());
+        for seed in 0..10 {
+            points.insert(last_point_by_age(seed, 100, 70).await.0.unwrap());
+            idle_waits.insert(last_point_by_age(seed, 0, 70).await.1.unwrap().as_secs());
         }
+        assert!(points.len() >= 4, "{points:?}");
+        assert!(idle_waits.len() >= 4 && idle_waits.iter().all(|wait| (60..75).contains(wait)));
     });
 }
 

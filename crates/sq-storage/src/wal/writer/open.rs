@@ -191,7 +191,7 @@ impl<F: FileSystem> WalWriter<F> {
         self.segment_position = active.segment.extent().bytes;
         self.segment_age_when_opened = active.age;
         self.recorded_commit = active.recorded_commit;
-        self.set_last_point(active.read_from);
+        self.begin_points(active.segment.id, active.read_from);
         let idle = Duration::from_millis(self.opened_ms.saturating_sub(self.appended_before_ms));
         self.backlog.space().resume(
             active.segment.id,

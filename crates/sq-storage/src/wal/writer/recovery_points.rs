@@ -14,12 +14,18 @@ use crate::wal::state::recovery_points::Reached;
 const MAX_LEFT_BYTES: u64 = 1 << 20;
 /// Many slow logs would otherwise each leave up to `recovery_point_bytes` to scan.
 const MAX_POINT_AGE: Duration = Duration::from_mins(1);
+/// The most by which a segment's first point by age is later.
+const MAX_STAGGER: Duration = Duration::from_secs(15);
 
 impl<F: FileSystem> WalWriter<F> {
-    /// Counts toward the next recovery point from `position`, which is that of the last one or of the first frame.
-    pub(super) fn set_last_point(&mut self, position: u64) {
-        self.last_point = (position, self.clock.now());
-        self.schedule_point_check(position);
+    /// Counts toward the active segment's next recovery point from `position`, which is that of its last one or of its first frame.
+    ///
+    /// Each segment starts a little late, in time and in bytes. Logs with equal load would otherwise write their points all at once,
+    /// which holds up appends on a slow disk.
+    pub(super) fn begin_points(&mut self, segment_id: u64, position: u64) {
+        let share = crc32fast::hash(&segment_id.to_be_bytes()) % 1024;
+        self.last_point = (position, self.clock.now() + MAX_STAGGER * share / 1024);
+        self.schedule_point_check(position + MAX_LEFT_BYTES * u64::from(share) / 1024);
     }
 
     /// The age is checked only every [`MAX_LEFT_BYTES`], so that appends read no clock for it.
@@ -106,7 +112,8 @@ impl<F: FileSystem> WalWriter<F> {
             (None, _) => {}
         }
         self.has_jobs = true;
-        self.set_last_point(extent.bytes);
+        self.last_point = (extent.bytes, self.clock.now());
+        self.schedule_point_check(extent.bytes);
     }
 
     /// The point must be durable. It replaces one that is still queued.

@@ -200,7 +200,7 @@ impl<F: FileSystem> WalWriter<F> {
         self.outlived_at = None;
         self.recorded_commit = 0;
         self.has_unsynced_write = false;
-        self.set_last_point(bytes);
+        self.begin_points(id, bytes);
         self.has_jobs = true;
     }
 
