@@ -590,9 +590,10 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
 
-    use sq_sim::{Fault, FileSystem, InMemoryFileSystem, OpKind, PathPattern, VirtualClock};
+    use sq_sim::{Fault, FileSystem, InMemoryFileSystem, Keep, OpKind, PathPattern, VirtualClock};
+    use sq_storage::journal::is_in_use;
 
-    use crate::testing::{DIR, TestBroker, block_on, try_start_with};
+    use crate::testing::{DIR, TestBroker, block_on, broker, disk, pass, try_start_with};
 
     /// Starts a broker with its metadata log stalled, and also returns what was synced during start-up.
     async fn start(fs: &InMemoryFileSystem, clock: &VirtualClock) -> (TestBroker, Vec<String>) {
@@ -605,6 +606,24 @@ mod tests {
         let paths = syncs.map(|op| op.path.display().to_string()).collect();
         fs.clear_faults();
         (started.unwrap(), paths)
+    }
+
+    #[test]
+    fn a_start_after_a_crash_creates_the_journal_before_any_append() {
+        block_on(async {
+            let (fs, clock) = (disk(1).await, VirtualClock::new());
+            let crashed = broker(&fs, &clock, |_| {}).await;
+            let _direct = crate::testing::without_forced_journal();
+            drop(crashed);
+            fs.power_loss(Keep::None);
+            // The second start follows a clean stop.
+            for is_expected in [true, false] {
+                let broker = broker(&fs, &clock, |_| {}).await;
+                pass(&clock, Duration::from_secs(1)).await;
+                assert_eq!(is_in_use(&fs, DIR.as_ref()).await.unwrap(), is_expected);
+                broker.close().await;
+            }
+        });
     }
 
     #[test]

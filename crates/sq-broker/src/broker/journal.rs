@@ -128,6 +128,10 @@ pub(super) async fn start_journal(
         running: started.await.map_err(failed)?,
         _lock: lock,
     };
+    // The load that needed it is waiting. Without it, each partition's first append would sync and zero-fill its own file.
+    if has_records && !is_lost && settings.journal.enabled {
+        journal.running.prepare();
+    }
     Ok((journal, is_lost))
 }
 

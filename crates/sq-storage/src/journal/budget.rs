@@ -3,6 +3,9 @@
 //! A checkpoint frees nothing until it ends. So appends fill only five eighths of the journal freely,
 //! and a checkpoint grants the rest in proportion to its progress.
 //!
+//! A replay reads the journal and writes it out, which takes about as long as a checkpoint of the same size beside a full
+//! load. So the last checkpoint's speed limits the capacity.
+//!
 //! Invariant: a checkpoint grants less than it frees, so the next one has room to grant too.
 
 use std::time::Duration;
@@ -10,7 +13,11 @@ use std::time::Duration;
 use sq_sim::Instant;
 
 /// A larger capacity per file would save no disk operations, and would make releases and replays longer.
-const BYTES_PER_FILE: u64 = 1 << 20;
+const MAX_BYTES_PER_FILE: u64 = 1 << 20;
+/// With less, a checkpoint would spend much of a slow disk on each file's sync.
+const MIN_BYTES_PER_FILE: u64 = 160 << 10;
+/// Between those two, the capacity is what a checkpoint frees in this time.
+const REPLAY_TIME: Duration = Duration::from_secs(3);
 /// The capacity for few files, unless the maximum is lower.
 const MIN_CAPACITY_BYTES: u64 = 128 << 20;
 /// Each grant causes a commit, so room is collected up to this size, or for [`GRANT_INTERVAL`].
@@ -25,6 +32,8 @@ pub(super) struct Budget {
     /// The number of files that have a lease.
     pub(super) files: u64,
     pub(super) used_bytes: u64,
+    /// What the last checkpoint would have freed in [`REPLAY_TIME`].
+    replayable_bytes: u64,
     checkpoint: Option<Progress>,
 }
 
@@ -44,12 +53,24 @@ impl Budget {
     pub(super) fn new(max_bytes: u64) -> Self {
         Self {
             max_bytes,
+            replayable_bytes: u64::MAX,
             ..Self::default()
         }
     }
 
+    /// A budget for entries that a replay reads from the disk, whose speed is still unknown.
+    pub(super) fn on_disk(max_bytes: u64) -> Self {
+        Self {
+            replayable_bytes: 0,
+            ..Self::new(max_bytes)
+        }
+    }
+
     fn capacity(&self) -> u64 {
-        (self.files * BYTES_PER_FILE)
+        let [least, most] =
+            [MIN_BYTES_PER_FILE, MAX_BYTES_PER_FILE].map(|bytes| self.files * bytes);
+        self.replayable_bytes
+            .clamp(least, most)
             .max(MIN_CAPACITY_BYTES)
             .min(self.max_bytes >> u8::from(self.is_shared))
     }
@@ -119,6 +140,12 @@ impl Budget {
         self.used_bytes -= freed_bytes;
         self.checkpoint = None;
     }
+
+    /// Limits the capacity by the speed of a checkpoint that has freed `bytes`.
+    pub(super) fn note_speed(&mut self, bytes: u64, took: Duration) {
+        let bytes = u128::from(bytes) * REPLAY_TIME.as_millis() / took.as_millis().max(1);
+        self.replayable_bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
+    }
 }
 
 #[cfg(test)]
@@ -169,6 +196,32 @@ mod tests {
                 budget.end_checkpoint(bytes);
             }
         }
+    }
+
+    /// The most that a saturated journal holds, in MiB, once it has settled to the speed of its checkpoints.
+    fn peak_mib(files: u64, mib_per_second: u32) -> u64 {
+        let (mut budget, now) = (Budget::on_disk(512 << 20), VirtualClock::new().now());
+        let mut peak = 0;
+        budget.files = files;
+        for _ in 0..20 {
+            budget.used_bytes += budget.room();
+            let bytes = budget.used_bytes;
+            budget.begin_checkpoint(bytes, 1, now);
+            assert!(budget.advance(1, now));
+            budget.used_bytes += budget.room();
+            peak = budget.used_bytes;
+            budget.end_checkpoint(bytes);
+            budget.note_speed(bytes, Duration::from_secs(bytes >> 20) / mib_per_second);
+        }
+        peak >> 20
+    }
+
+    #[test]
+    fn a_slow_disk_keeps_its_journal_short_unless_it_has_many_files() {
+        assert_eq!(peak_mib(1_000, 500), 512);
+        assert_eq!(peak_mib(1_000, 60), 197);
+        assert_eq!(peak_mib(1_000, 10), 170);
+        assert_eq!(peak_mib(4_000, 10), 512);
     }
 
     #[test]

@@ -120,8 +120,9 @@ async fn checkpoint(service: &Arc<Service>) -> io::Result<()> {
         }
     }
     {
-        let mut state = service.state.lock();
+        let (took, mut state) = (service.config.clock.now() - now, service.state.lock());
         state.budget.end_checkpoint(bytes);
+        state.budget.note_speed(bytes, took);
         state.stats.checkpoints += 1;
     }
     service.queued.notify_one();

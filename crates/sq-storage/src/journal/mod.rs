@@ -147,6 +147,12 @@ impl RunningJournal {
         self.0.stats()
     }
 
+    /// Creates the journal's files in the background, before a load asks for them.
+    #[doc(hidden)]
+    pub fn prepare(&self) {
+        self.0.demand.notify_one();
+    }
+
     /// Syncs everything journaled so far to its segment files, and frees that part of the journal.
     ///
     /// # Errors

@@ -114,7 +114,7 @@ impl Service {
             fs: Arc::new(fs),
             state: Mutex::new(State {
                 queue: Some(Queue::default()),
-                budget: Budget::new(config.max_bytes),
+                budget: Budget::on_disk(config.max_bytes),
                 ..State::default()
             }),
             cache: Cache::new(&config),
