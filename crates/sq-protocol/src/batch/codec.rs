@@ -371,6 +371,13 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_pooled_zstd_compressor_stays_small_after_a_large_batch() {
+        let mut compressor = zstd::bulk::Compressor::default();
+        compressor.compress(&vec![1; 8 << 20]).unwrap();
+        assert!(compressor.context_mut().sizeof() < (13 << 20) / 10);
+    }
+
+    #[test]
     fn a_zstd_context_reads_the_next_stream_after_any_other() {
         let read = |stream: &[u8]| {
             let decoder = Compression::Zstd.decoder(Bytes::copy_from_slice(stream), 0, 0);

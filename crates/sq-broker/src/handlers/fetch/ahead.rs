@@ -1,11 +1,9 @@
 //! Reads that start before a pass needs them, and keep their batches for it.
 
-use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::future::maybe_done;
 use parking_lot::Mutex;
 use sq_partition::PartitionReader;
 use sq_sim::task;
@@ -35,7 +33,7 @@ pub(super) enum Purpose {
 
 /// What a connection's reads for its next fetch share.
 #[derive(Debug, Default)]
-struct Turns {
+struct NextFetch {
     turn: tokio::sync::Mutex<()>,
     used: AtomicUsize,
 }
@@ -45,7 +43,7 @@ struct Turns {
 pub(crate) struct ReadAhead {
     /// At most one for each partition.
     planned: Mutex<Vec<Planned>>,
-    turns: Arc<Turns>,
+    next_fetch: Arc<NextFetch>,
     /// For the wait of a long poll.
     pub(super) timer: SharedTimer,
     pub(super) background: BackgroundReads,
@@ -67,7 +65,7 @@ struct Planned {
 impl ReadAhead {
     /// How many reads for a next fetch have been used since the last call.
     pub(super) fn take_used(&self) -> usize {
-        self.turns.used.swap(0, Relaxed)
+        self.next_fetch.used.swap(0, Relaxed)
     }
 
     /// Starts a read. Skipped if memory is short, or the partition has one.
@@ -86,24 +84,20 @@ impl ReadAhead {
         let Some(mut held) = memory.try_take(place.room) else {
             return;
         };
-        let (call, called) = oneshot::channel();
+        let (call, mut called) = oneshot::channel();
         let (reads, clock) = (Arc::clone(&broker.large_reads), Arc::clone(&broker.clock));
         let memory = memory.clone();
-        let turns = (purpose == Purpose::NextFetch).then(|| Arc::clone(&self.turns));
+        let shared = (purpose == Purpose::NextFetch).then(|| Arc::clone(&self.next_fetch));
         // Not in the rounds, where it would wait while the response is copied into the socket.
         let task = task::spawn(async move {
-            let (mut called, mut turn) = (pin!(maybe_done(called)), None);
-            if let Some(turns) = &turns {
-                // A fetch must not wait for the slow read of another partition.
+            let mut turn = None;
+            if let Some(shared) = &shared {
                 tokio::select! {
                     biased;
-                    () = &mut called => {}
-                    taken = turns.turn.lock() => turn = Some(taken),
+                    // A fetch must not wait for the slow read of another partition. An error means that none will come.
+                    call = &mut called => call.ok()?,
+                    taken = shared.turn.lock() => turn = Some(taken),
                 }
-            }
-            // An error means that the connection closed or moved to another position.
-            if let Some(Err(_)) = called.as_mut().output_mut() {
-                return None;
             }
             let end = reader.high_watermark();
             // A fetch that meets the error itself reports it.
@@ -111,10 +105,11 @@ impl ReadAhead {
             drop(turn);
             // The first batch may exceed the room.
             top_up(&mut held, size_bytes(&batches), &memory).then_some(())?;
-            task::timeout(&*clock, HOLD_TIME, called.as_mut()).await?;
-            called.take_output()?.ok()?;
-            if let Some(turns) = turns {
-                turns.used.fetch_add(1, Relaxed);
+            if !called.is_terminated() {
+                task::timeout(&*clock, HOLD_TIME, called).await?.ok()?;
+            }
+            if let Some(shared) = shared {
+                shared.used.fetch_add(1, Relaxed);
             }
             // If the read reached the end and the log has grown since, a fresh read returns more.
             let next = batches.last().map_or(end, |batch| batch.end_offset);

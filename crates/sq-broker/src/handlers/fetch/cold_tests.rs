@@ -53,7 +53,8 @@ impl Consumer {
         for partition in 0..PARTITIONS - 1 {
             consumer.append(partition, batch_of(partition)).await;
         }
-        consumer.delay_reads(LATENCY);
+        let delay = Fault::new(Effect::Delay(LATENCY..=LATENCY));
+        consumer.fs.inject(delay.on(&[OpKind::ReadAt]).always());
         consumer
     }
 
@@ -83,11 +84,6 @@ impl Consumer {
             caller,
             _hurry: hurry,
         }
-    }
-
-    fn delay_reads(&self, latency: Duration) {
-        let delay = Fault::new(Effect::Delay(latency..=latency));
-        self.fs.inject(delay.on(&[OpKind::ReadAt]).always());
     }
 
     async fn append(&self, index: i32, batch: Bytes) {

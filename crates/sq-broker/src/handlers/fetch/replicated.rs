@@ -25,6 +25,15 @@ impl Pass {
         self.max_bytes.min(broker.fetch_memory.total_bytes() / 4)
     }
 
+    /// The limit of one partition's read.
+    pub(super) fn max_read_bytes(&self, broker: &Broker, is_remote: bool) -> usize {
+        if is_remote {
+            self.remote_bytes(broker)
+        } else {
+            self.max_bytes
+        }
+    }
+
     /// Reads a local replica, or leaves the read to the background. May lower the room of `place`.
     pub(super) async fn read_replicated(
         &mut self,
@@ -37,9 +46,7 @@ impl Pass {
         let (background, is_first) = (&ahead.background, self.bytes == 0);
         let (is_download, room) = (reader.needs_download(place.offset), place.room);
         let is_remote = is_download || reader.is_remote(place.offset);
-        if is_remote {
-            place.room = room.min(self.remote_bytes(broker));
-        }
+        place.room = room.min(self.max_read_bytes(broker, is_remote));
         match background.state(place) {
             State::Finished(finished) => return self.use_finished(finished, room),
             State::Running => return Ok(Found::Later),
