@@ -128,7 +128,7 @@ pub(super) async fn start_journal(
         running: started.await.map_err(failed)?,
         _lock: lock,
     };
-    // The load that needed it is waiting. Without it, each partition's first append would sync and zero-fill its own file.
+    // The clients from before the crash return at once. Without a journal, each partition would sync and zero-fill its own file.
     if has_records && !is_lost && settings.journal.enabled {
         journal.running.prepare();
     }
