@@ -4,7 +4,8 @@
 //! and a checkpoint grants the rest in proportion to its progress.
 //!
 //! A replay reads the journal and writes it out, which takes about as long as a checkpoint of the same size beside a full
-//! load. So the last checkpoint's speed limits the capacity.
+//! load. So the speed of a checkpoint that appends have waited for limits the capacity. Any other takes its time, and says
+//! nothing about the disk.
 //!
 //! Invariant: a checkpoint grants less than it frees, so the next one has room to grant too.
 
@@ -32,7 +33,7 @@ pub(super) struct Budget {
     /// The number of files that have a lease.
     pub(super) files: u64,
     pub(super) used_bytes: u64,
-    /// What the last checkpoint would have freed in [`REPLAY_TIME`].
+    /// What the disk checkpoints in [`REPLAY_TIME`], if it is known to be the bottleneck.
     replayable_bytes: u64,
     checkpoint: Option<Progress>,
 }
@@ -47,6 +48,8 @@ struct Progress {
     /// The work done since then.
     work_done: u64,
     granted_at: Instant,
+    /// Whether the room has run out.
+    was_full: bool,
 }
 
 impl Budget {
@@ -113,14 +116,17 @@ impl Budget {
             work_left: work,
             work_done: 0,
             granted_at: now,
+            was_full: false,
         });
     }
 
     /// Records work of the checkpoint. Returns whether it granted room.
     pub(super) fn advance(&mut self, work: u64, now: Instant) -> bool {
+        let is_full = self.room() == 0;
         let Some(progress) = self.checkpoint.as_mut().filter(|c| c.work_left > 0) else {
             return false;
         };
+        progress.was_full |= is_full;
         progress.work_done = (progress.work_done + work).min(progress.work_left);
         let earned = u128::from(progress.room_left) * u128::from(progress.work_done)
             / u128::from(progress.work_left);
@@ -141,10 +147,14 @@ impl Budget {
         self.checkpoint = None;
     }
 
-    /// Limits the capacity by the speed of a checkpoint that has freed `bytes`.
+    /// Limits the capacity by the speed of the running checkpoint, which is about to free `bytes`.
     pub(super) fn note_speed(&mut self, bytes: u64, took: Duration) {
+        let was_full = self.checkpoint.as_ref().is_some_and(|c| c.was_full);
         let bytes = u128::from(bytes) * REPLAY_TIME.as_millis() / took.as_millis().max(1);
-        self.replayable_bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
+        self.replayable_bytes = u64::try_from(bytes)
+            .ok()
+            .filter(|_| was_full)
+            .unwrap_or(u64::MAX);
     }
 }
 
@@ -210,8 +220,8 @@ mod tests {
             assert!(budget.advance(1, now));
             budget.used_bytes += budget.room();
             peak = budget.used_bytes;
-            budget.end_checkpoint(bytes);
             budget.note_speed(bytes, Duration::from_secs(bytes >> 20) / mib_per_second);
+            budget.end_checkpoint(bytes);
         }
         peak >> 20
     }
@@ -222,6 +232,18 @@ mod tests {
         assert_eq!(peak_mib(1_000, 60), 197);
         assert_eq!(peak_mib(1_000, 10), 170);
         assert_eq!(peak_mib(4_000, 10), 512);
+    }
+
+    #[test]
+    fn a_slow_checkpoint_that_holds_up_no_append_limits_nothing() {
+        let (mut budget, now) = (Budget::on_disk(512 << 20), VirtualClock::new().now());
+        (budget.files, budget.used_bytes) = (1_000, 80 << 20);
+        assert!(budget.is_checkpoint_due());
+        budget.begin_checkpoint(80 << 20, 1, now);
+        budget.advance(1, now);
+        budget.note_speed(80 << 20, Duration::from_secs(10));
+        budget.end_checkpoint(80 << 20);
+        assert_eq!(budget.capacity(), 512 << 20);
     }
 
     #[test]

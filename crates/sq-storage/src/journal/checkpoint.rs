@@ -121,8 +121,8 @@ async fn checkpoint(service: &Arc<Service>) -> io::Result<()> {
     }
     {
         let (took, mut state) = (service.config.clock.now() - now, service.state.lock());
-        state.budget.end_checkpoint(bytes);
         state.budget.note_speed(bytes, took);
+        state.budget.end_checkpoint(bytes);
         state.stats.checkpoints += 1;
     }
     service.queued.notify_one();
