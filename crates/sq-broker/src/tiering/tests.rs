@@ -273,7 +273,9 @@ impl Fixture {
                 .map(|(base, _)| base)
         };
         let largest = times().map(|(_, time_ms)| time_ms).max().unwrap();
-        for time_ms in (0..largest + 200).step_by(170) {
+        // Offsets, and with them the times, jump by a million after a power cut.
+        let near_records = times().step_by(17).flat_map(|(_, own)| [own, own + 1]);
+        for time_ms in near_records.chain([0, largest + 1]) {
             let found = reader.find_by_timestamp(time_ms).await.unwrap();
             assert_eq!(found.map(|batch| batch.base_offset), first_since(time_ms));
         }

@@ -37,6 +37,12 @@ pub(super) fn at(position: u64) -> usize {
     usize::try_from(position).unwrap_or(usize::MAX)
 }
 
+/// Like `Vec::resize` with zeros, which fills byte by byte in a debug build.
+pub(super) fn resize(bytes: &mut Vec<u8>, len: usize) {
+    bytes.truncate(len);
+    bytes.extend_from_slice(&vec![0; len - bytes.len()]);
+}
+
 pub(super) fn length(bytes: &[u8]) -> u64 {
     bytes.len() as u64
 }
@@ -87,7 +93,7 @@ impl Content {
         self.lost.remove(range.clone());
         self.allocated.insert(range.clone());
         if self.len() < range.end {
-            self.cached.resize(at(range.end), 0);
+            resize(&mut self.cached, at(range.end));
         }
         if let Some(target) = self.cached.get_mut(at(range.start)..at(range.end)) {
             target.copy_from_slice(data);
@@ -162,7 +168,7 @@ impl Content {
             }
         }
         if len != self.len() {
-            self.cached.resize(at(len), 0);
+            resize(&mut self.cached, at(len));
             self.journal.push(Unsynced::SetLen(len));
         }
         freed
@@ -182,7 +188,7 @@ impl Content {
         if let Some(cut) = self.cut_to.take() {
             self.disk.truncate(at(cut));
         }
-        self.disk.resize(self.cached.len(), 0);
+        resize(&mut self.disk, self.cached.len());
     }
 
     /// Whether a power loss would leave the file unchanged.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::content::{Content, Unsynced, at, copy_range, length};
+use super::content::{Content, Unsynced, at, copy_range, length, resize};
 use super::fate::{ContentFate, FileFate, LengthFate, SectorFate};
 use crate::draws::Draws;
 
@@ -50,14 +50,15 @@ impl Content {
         if cut && let Some(cut_to) = self.cut_to {
             image.truncate(at(cut_to));
         }
-        image.resize(image.len().max(self.cached.len()), 0);
+        let longest = image.len().max(self.cached.len());
+        resize(&mut image, longest);
         match content {
             ContentFate::New => self.keep(std::slice::from_ref(&(0..u64::MAX)), &mut image),
             ContentFate::NewIn(ranges) => self.keep(&ranges, &mut image),
             ContentFate::Sectors(fates) => self.resolve_sectors(&fates, &mut image, draws),
             ContentFate::Old | ContentFate::Prefix | ContentFate::Mixed => {}
         }
-        image.resize(at(len), 0);
+        resize(&mut image, at(len));
         (image, cut)
     }
 
@@ -111,7 +112,7 @@ impl Content {
         }
         if length_fate != LengthFate::AsContent {
             let (len, _) = self.draw_len(length_fate, draws);
-            image.resize(at(len), 0);
+            resize(&mut image, at(len));
         }
         (image, cut)
     }
@@ -218,14 +219,14 @@ impl Content {
 
 fn replay(change: &Unsynced, image: &mut Vec<u8>) {
     match change {
-        Unsynced::SetLen(len) => image.resize(at(*len), 0),
+        Unsynced::SetLen(len) => resize(image, at(*len)),
         Unsynced::Write { offset, data } => {
             let end = offset + length(data);
             if data.is_empty() {
                 return;
             }
             if length(image) < end {
-                image.resize(at(end), 0);
+                resize(image, at(end));
             }
             if let Some(target) = image.get_mut(at(*offset)..at(end)) {
                 target.copy_from_slice(data);
