@@ -5,7 +5,7 @@
 //!
 //! A replay reads the journal and writes it out, which takes about as long as a checkpoint of the same size beside a full
 //! load. So the speed of a checkpoint that appends have waited for limits the capacity. Any other takes its time, and says
-//! nothing about the disk.
+//! little about the disk.
 //!
 //! Invariant: a checkpoint grants less than it frees, so the next one has room to grant too.
 
@@ -19,6 +19,8 @@ const MAX_BYTES_PER_FILE: u64 = 1 << 20;
 const MIN_BYTES_PER_FILE: u64 = 160 << 10;
 /// Between those two, the capacity is what a checkpoint frees in this time.
 const REPLAY_TIME: Duration = Duration::from_secs(3);
+/// A limited capacity grows by this part with each checkpoint that keeps up.
+const GROWTH_DIVISOR: u64 = 16;
 /// The capacity for few files, unless the maximum is lower.
 const MIN_CAPACITY_BYTES: u64 = 128 << 20;
 /// Each grant causes a commit, so room is collected up to this size, or for [`GRANT_INTERVAL`].
@@ -33,9 +35,18 @@ pub(super) struct Budget {
     /// The number of files that have a lease.
     pub(super) files: u64,
     pub(super) used_bytes: u64,
-    /// What the disk checkpoints in [`REPLAY_TIME`], if it is known to be the bottleneck.
-    replayable_bytes: u64,
+    disk: Disk,
     checkpoint: Option<Progress>,
+}
+
+/// What the checkpoints have shown of the disk.
+#[derive(Clone, Copy, Debug, Default)]
+enum Disk {
+    Untried,
+    #[default]
+    KeepsUp,
+    /// It has held up appends, and checkpoints this many bytes in [`REPLAY_TIME`].
+    Slow(u64),
 }
 
 #[derive(Debug)]
@@ -48,6 +59,9 @@ struct Progress {
     /// The work done since then.
     work_done: u64,
     granted_at: Instant,
+    began_at: Instant,
+    /// Whether it began by size, and not by time.
+    was_due: bool,
     /// Whether the room has run out.
     was_full: bool,
 }
@@ -56,7 +70,6 @@ impl Budget {
     pub(super) fn new(max_bytes: u64) -> Self {
         Self {
             max_bytes,
-            replayable_bytes: u64::MAX,
             ..Self::default()
         }
     }
@@ -64,7 +77,7 @@ impl Budget {
     /// A budget for entries that a replay reads from the disk, whose speed is still unknown.
     pub(super) fn on_disk(max_bytes: u64) -> Self {
         Self {
-            replayable_bytes: 0,
+            disk: Disk::Untried,
             ..Self::new(max_bytes)
         }
     }
@@ -72,8 +85,12 @@ impl Budget {
     fn capacity(&self) -> u64 {
         let [least, most] =
             [MIN_BYTES_PER_FILE, MAX_BYTES_PER_FILE].map(|bytes| self.files * bytes);
-        self.replayable_bytes
-            .clamp(least, most)
+        let bytes = match self.disk {
+            Disk::Untried => least,
+            Disk::KeepsUp => most,
+            Disk::Slow(bytes) => bytes.clamp(least, most),
+        };
+        bytes
             .max(MIN_CAPACITY_BYTES)
             .min(self.max_bytes >> u8::from(self.is_shared))
     }
@@ -116,6 +133,8 @@ impl Budget {
             work_left: work,
             work_done: 0,
             granted_at: now,
+            began_at: now,
+            was_due: self.is_checkpoint_due(),
             was_full: false,
         });
     }
@@ -147,14 +166,23 @@ impl Budget {
         self.checkpoint = None;
     }
 
-    /// Limits the capacity by the speed of the running checkpoint, which is about to free `bytes`.
-    pub(super) fn note_speed(&mut self, bytes: u64, took: Duration) {
-        let was_full = self.checkpoint.as_ref().is_some_and(|c| c.was_full);
-        let bytes = u128::from(bytes) * REPLAY_TIME.as_millis() / took.as_millis().max(1);
-        self.replayable_bytes = u64::try_from(bytes)
-            .ok()
-            .filter(|_| was_full)
-            .unwrap_or(u64::MAX);
+    /// Ends a checkpoint that has succeeded, and fits the capacity to its speed.
+    pub(super) fn end_timed_checkpoint(&mut self, freed_bytes: u64, now: Instant) {
+        self.disk = match (&self.checkpoint, self.disk) {
+            (Some(progress), _) if progress.was_full => {
+                let took_ms = (now - progress.began_at).as_millis().max(1);
+                let bytes = u128::from(freed_bytes) * REPLAY_TIME.as_millis() / took_ms;
+                Disk::Slow(bytes.try_into().unwrap_or(self.max_bytes))
+            }
+            // In steps, because the load may have eased while the disk is as slow as before.
+            (Some(Progress { was_due: true, .. }), Disk::Slow(bytes)) => {
+                let capacity = self.capacity();
+                Disk::Slow(bytes.max(capacity + capacity / GROWTH_DIVISOR))
+            }
+            (Some(Progress { was_due: true, .. }), _) => Disk::KeepsUp,
+            (_, disk) => disk,
+        };
+        self.end_checkpoint(freed_bytes);
     }
 }
 
@@ -208,42 +236,68 @@ mod tests {
         }
     }
 
-    /// The most that a saturated journal holds, in MiB, once it has settled to the speed of its checkpoints.
-    fn peak_mib(files: u64, mib_per_second: u32) -> u64 {
-        let (mut budget, now) = (Budget::on_disk(512 << 20), VirtualClock::new().now());
+    fn on_disk(files: u64) -> Budget {
+        Budget {
+            files,
+            ..Budget::on_disk(512 << 20)
+        }
+    }
+
+    /// Runs a checkpoint at that speed, which appends may wait for. Returns the most that the journal held, in MiB.
+    fn checkpoint(budget: &mut Budget, mib_per_second: u32, is_saturated: bool) -> u64 {
+        let (bytes, now) = (budget.used_bytes, VirtualClock::new().now());
+        budget.begin_checkpoint(bytes, 1, now);
+        assert!(budget.advance(1, now));
+        budget.used_bytes += budget.room() * u64::from(is_saturated);
+        let (peak, took) = (budget.used_bytes, Duration::from_secs(bytes >> 20));
+        budget.end_timed_checkpoint(bytes, now + took / mib_per_second);
+        peak >> 20
+    }
+
+    /// The peak once a saturated journal has settled.
+    fn saturate(budget: &mut Budget, mib_per_second: u32) -> u64 {
         let mut peak = 0;
-        budget.files = files;
         for _ in 0..20 {
             budget.used_bytes += budget.room();
-            let bytes = budget.used_bytes;
-            budget.begin_checkpoint(bytes, 1, now);
-            assert!(budget.advance(1, now));
-            budget.used_bytes += budget.room();
-            peak = budget.used_bytes;
-            budget.note_speed(bytes, Duration::from_secs(bytes >> 20) / mib_per_second);
-            budget.end_checkpoint(bytes);
+            peak = checkpoint(budget, mib_per_second, true);
         }
-        peak >> 20
+        peak
+    }
+
+    /// Runs a slow checkpoint of that much, which no append waits for. Returns the capacity after it, in MiB.
+    fn keep_up(budget: &mut Budget, mib: u64) -> u64 {
+        budget.used_bytes = mib << 20;
+        checkpoint(budget, 10, false);
+        budget.capacity() >> 20
     }
 
     #[test]
     fn a_slow_disk_keeps_its_journal_short_unless_it_has_many_files() {
-        assert_eq!(peak_mib(1_000, 500), 512);
-        assert_eq!(peak_mib(1_000, 60), 197);
-        assert_eq!(peak_mib(1_000, 10), 170);
-        assert_eq!(peak_mib(4_000, 10), 512);
+        assert_eq!(saturate(&mut on_disk(1_000), 500), 512);
+        assert_eq!(saturate(&mut on_disk(1_000), 60), 197);
+        assert_eq!(saturate(&mut on_disk(1_000), 10), 170);
+        assert_eq!(saturate(&mut on_disk(4_000), 10), 512);
     }
 
     #[test]
     fn a_slow_checkpoint_that_holds_up_no_append_limits_nothing() {
-        let (mut budget, now) = (Budget::on_disk(512 << 20), VirtualClock::new().now());
-        (budget.files, budget.used_bytes) = (1_000, 80 << 20);
-        assert!(budget.is_checkpoint_due());
-        budget.begin_checkpoint(80 << 20, 1, now);
-        budget.advance(1, now);
-        budget.note_speed(80 << 20, Duration::from_secs(10));
-        budget.end_checkpoint(80 << 20);
-        assert_eq!(budget.capacity(), 512 << 20);
+        assert_eq!(keep_up(&mut on_disk(1_000), 80), 512);
+    }
+
+    #[test]
+    fn a_quiet_time_lifts_no_limit_and_a_lighter_load_lifts_it_in_steps() {
+        let mut budget = on_disk(1_000);
+        assert_eq!(keep_up(&mut budget, 1), 156);
+        saturate(&mut budget, 60);
+        let mut capacities = vec![keep_up(&mut budget, 1)];
+        for _ in 0..20 {
+            let due_mib = capacities.last().unwrap() / 2 + 1;
+            capacities.push(keep_up(&mut budget, due_mib));
+        }
+        assert!(
+            matches!(capacities[..], [181, 192..=193, .., 512]),
+            "{capacities:?}"
+        );
     }
 
     #[test]

@@ -120,9 +120,8 @@ async fn checkpoint(service: &Arc<Service>) -> io::Result<()> {
         }
     }
     {
-        let (took, mut state) = (service.config.clock.now() - now, service.state.lock());
-        state.budget.note_speed(bytes, took);
-        state.budget.end_checkpoint(bytes);
+        let (now, mut state) = (service.config.clock.now(), service.state.lock());
+        state.budget.end_timed_checkpoint(bytes, now);
         state.stats.checkpoints += 1;
     }
     service.queued.notify_one();
