@@ -372,9 +372,13 @@ mod tests {
 
     #[test]
     fn a_pooled_zstd_compressor_stays_small_after_a_large_batch() {
-        let mut compressor = zstd::bulk::Compressor::default();
-        compressor.compress(&vec![1; 8 << 20]).unwrap();
-        assert!(compressor.context_mut().sizeof() < (13 << 20) / 10);
+        // Another test may hold the compressor for a moment.
+        let pooled_bytes = (0..10).find_map(|_| {
+            Compression::Zstd.compress(vec![1; 8 << 20].into()).unwrap();
+            let mut pool = ZSTD_COMPRESSORS.lock();
+            pool.iter_mut().map(|c| c.context_mut().sizeof()).max()
+        });
+        assert!(pooled_bytes.unwrap() < (13 << 20) / 10);
     }
 
     #[test]
