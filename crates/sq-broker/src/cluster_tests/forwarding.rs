@@ -421,6 +421,11 @@ async fn nothing_is_forwarded_or_closed_until_the_upgrade_is_finalized() {
         let code = if is_finalized { 0 } else { NOT_COORDINATOR };
         assert_eq!(commit_code(&mut shared, 1).await, code);
         assert_eq!(producer.commit(&mut shared, 1).await, code);
+        if !is_finalized {
+            let mut replacement = Client::connect(&cluster.brokers[&from], "test");
+            pass_ms(500).await;
+            assert_eq!(producer.add_partition(&mut replacement).await, code);
+        }
         pass(2).await;
         assert_eq!(link.is_closed(), is_finalized);
         let client = &mut cluster.shared_client(to).await;

@@ -26,6 +26,8 @@ use crate::handlers::transaction::partitions_response;
 
 /// The client may ask any broker, so all should know of the move.
 const SPREAD_TIME: Duration = Duration::from_millis(100);
+/// A stopping broker stays this long after a connection is due to close, so that its timer runs first.
+const TIMER_MARGIN: Duration = Duration::from_millis(100);
 /// librdkafka backs off before it replaces a connection that it has just opened.
 const MIN_AGE: Duration = Duration::from_secs(1);
 /// The ages at which librdkafka drops the connection that replaced a closed one.
@@ -62,12 +64,11 @@ impl CoordinatorLink {
         else {
             return None;
         };
-        let is_switching = is_replacement(self.opened_at, *location.borrow())
-            && SWITCH_AGES.contains(&(broker.clock.now() - self.opened_at))
+        let must_repeat = is_switching(self.opened_at, *location.borrow(), broker.clock.now())
             && broker.meta.has(Feature::ForwardedRequests);
         // After this error, the client waits only 20 ms.
         let code = |_: &str, _| ConcurrentTransactions.code();
-        is_switching.then(|| partitions_response(&request.v3_and_below_topics, code).into())
+        must_repeat.then(|| partitions_response(&request.v3_and_below_topics, code).into())
     }
 
     fn note_usage(&mut self, broker: &Broker, request: &R) {
@@ -114,7 +115,7 @@ async fn until_due(broker: &Broker, opened_at: Instant, mut location: watch::Rec
             changed.await;
             continue;
         };
-        broker.forwarding.stay_until(due + SPREAD_TIME);
+        broker.forwarding.stay_until(due + TIMER_MARGIN);
         let now = broker.clock.now();
         if due <= now || timeout(&*broker.clock, due - now, changed).await.is_none() {
             return broker.forwarding.expect_client(due);
@@ -124,6 +125,10 @@ async fn until_due(broker: &Broker, opened_at: Instant, mut location: watch::Rec
 
 fn is_replacement(opened_at: Instant, location: Location) -> bool {
     matches!(location, Location::Moved(moved) if (moved.at..moved.at + REPLACEMENT_TIME).contains(&opened_at))
+}
+
+fn is_switching(opened_at: Instant, location: Location, now: Instant) -> bool {
+    is_replacement(opened_at, location) && SWITCH_AGES.contains(&(now - opened_at))
 }
 
 fn closes_at(opened_at: Instant, location: Location) -> Option<Instant> {
