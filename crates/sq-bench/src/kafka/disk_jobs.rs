@@ -408,9 +408,10 @@ pub(super) fn restart(session: &mut Session<'_>) -> Result<Vec<Figure>> {
     let partitions: Vec<_> = (0..PARTITIONS.into()).collect();
     let probe = produce_frame_for(&producer.topic, &partitions, batch(&[b"probe"])?)?;
     let _limited = disks.limited()?;
-    let brokers = &mut session.brokers;
+    let (brokers, period) = (&mut session.brokers, session.period);
     let (journal_bytes, _) = Traffic::new(producer)?.during(|progress| {
         let journal = brokers.monitors.first().context("only sq has a journal")?;
+        progress.wait_until(now() + period)?;
         let journal_bytes = fill_journal(journal, progress)?;
         progress.stop();
         brokers.kill_standalone()?;

@@ -123,7 +123,7 @@ pub(super) enum Job {
     DiskSyncs,
     /// Disk reads for a consumer that is three seconds behind (--disk).
     DiskLagging,
-    /// A restart of sq after kill -9 with a full journal (--disk, standalone).
+    /// A restart of sq after kill -9 with a full journal, after --seconds of load (--disk, standalone).
     DiskRestart,
     /// The write pause when a broker is killed while --failover-partitions are busy (--disk, cluster).
     DiskFailover,

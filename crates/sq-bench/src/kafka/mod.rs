@@ -80,7 +80,7 @@ pub(crate) struct Args {
     /// Rounds, each on new brokers [default: 3].
     #[arg(long, value_parser = value_parser!(u32).range(1..))]
     rounds: Option<u32>,
-    /// Seconds per measurement, up to 3,600. The wide, tail and share-latency jobs run 4 times as long, the fixed rate 5 times, the disk-* jobs at least 6 times, and the slow disk 12 times [default: 1].
+    /// Seconds per measurement, up to 3,600. The wide, tail and share-latency jobs run 4 times as long, the fixed rate 5 times, the disk-* jobs but disk-restart at least 6 times, and the slow disk 12 times [default: 1].
     #[arg(long, value_parser = parse_period)]
     seconds: Option<Duration>,
     /// Seconds of warm-up before each measurement, and up to 15 times as many after a start. sq gets at most 0.5 [default: 1].
