@@ -9,6 +9,7 @@ use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use super::cost::{Pace, measure, paced, topic, values};
 use super::results::Figure;
 use super::session::{SINGLE, Session};
+use crate::cluster::brokers::retry;
 use crate::interrupt;
 use crate::librdkafka::{CLIENT_TIMEOUT, Sender, config};
 use crate::writes::RECORD_BYTES;
@@ -137,12 +138,17 @@ pub(super) fn commits(session: &mut Session<'_>) -> Result<Vec<Figure>> {
     let name = session.topics.name(topic(10))?;
     let consumers = (1..=8).map(|group| consumer(session, group));
     let consumers = consumers.collect::<Result<Vec<_>>>()?;
+    let commit = |consumer: &BaseConsumer, n: u32| -> Result<()> {
+        let mut offsets = TopicPartitionList::new();
+        offsets.add_partition_range(&name, 0, 9);
+        offsets.set_all_offsets(Offset::Offset(n.into()))?;
+        Ok(consumer.commit(&offsets, CommitMode::Sync)?)
+    };
+    // Kafka refuses commits while it creates its offsets topic, for longer than librdkafka retries.
+    for consumer in &consumers {
+        retry(|| commit(consumer, 0))?;
+    }
     measure(session, ("Offset commits", "commit", Pace::Fixed), || {
-        in_threads(&consumers, 500, |consumer, n| {
-            let mut offsets = TopicPartitionList::new();
-            offsets.add_partition_range(&name, 0, 9);
-            offsets.set_all_offsets(Offset::Offset(n.into()))?;
-            Ok(consumer.commit(&offsets, CommitMode::Sync)?)
-        })
+        in_threads(&consumers, 500, commit)
     })
 }
