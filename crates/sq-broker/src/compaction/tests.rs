@@ -195,6 +195,7 @@ fn live_values(records: &Records) -> Records {
 #[test]
 fn a_crash_at_any_step_loses_no_last_value_and_revives_no_deleted_key() {
     block_on(cut_short_anywhere(async |stop, at| {
+        // Each case is slow, so a quick run samples fewer.
         let at = at * sq_sim::test_scale(4, 1);
         let mut f = Fixture::new(at, &[("delete.retention.ms", "0")]).await;
         let mut rng = StdRng::seed_from_u64(at);
